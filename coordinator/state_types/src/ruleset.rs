@@ -104,6 +104,12 @@ macro_rules! constants {
     };
 }
 
+impl Default for Ruleset {
+    fn default() -> Self {
+        Ruleset::baseline()
+    }
+}
+
 // Each line reads `ID NAME: TYPE = VALUE IN THIS BUILD, baseline VALUE IN A LOG THAT OMITS IT`. The
 // constants that come from `limits` are explained there.
 constants! {

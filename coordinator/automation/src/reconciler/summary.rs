@@ -89,7 +89,7 @@ pub struct PartitionSpan {
     pub worst: PartitionNo,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Summary {
     /// The first period that had not ended at the last evaluation. Nothing from there on can start.
     current: PartitionNo,
@@ -139,20 +139,7 @@ impl Summary {
         let mut summary = Summary {
             current: first,
             current_end: rules.end(first),
-            finished: SortedMap::new(),
-            unfinished: SortedMap::new(),
-            not_required: SortedMap::new(),
-            not_required_total: 0,
-            timers: SortedSet::new(),
-            deferred: SortedSet::new(),
-            counts: PartitionCounts::default(),
-            to_start: SortedSet::new(),
-            to_record: SortedSet::new(),
-            to_refresh: SortedSet::new(),
-            to_alert: SortedSet::new(),
-            to_alert_as_stale: SortedSet::new(),
-            no_longer_stale: SortedSet::new(),
-            to_retract: None,
+            ..Summary::default()
         };
 
         let mut touched = rules

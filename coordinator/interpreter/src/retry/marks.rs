@@ -31,37 +31,35 @@ pub struct AdoptedSteps {
 }
 
 /// Why steps cannot be adopted. Paths are dot paths.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AdoptionError {
+    #[error("adopting a step requires a reason of at most {REASON_BYTES_MAX} bytes")]
     InvalidReason,
-    NoSuchStep {
-        path: String,
-    },
-    NotATask {
-        path: String,
-    },
-    NotFailed {
-        path: String,
-    },
+    #[error("{}: there is no such step", cannot_adopt(.path))]
+    NoSuchStep { path: String },
+    #[error("{}: it is not a task", cannot_adopt(.path))]
+    NotATask { path: String },
+    #[error("{}: it has neither failed nor been cancelled", cannot_adopt(.path))]
+    NotFailed { path: String },
     /// The map, loop or section around the step starts from scratch.
-    InRestartedFrame {
-        path: String,
-    },
-    MissingOutputs {
-        path: String,
-        names: Vec<String>,
-    },
-    UnknownOutput {
-        name: String,
-    },
-    WrongType {
-        name: String,
-        kind: ParameterKind,
-    },
+    #[error("{}: its enclosing step would restart", cannot_adopt(.path))]
+    InRestartedFrame { path: String },
+    #[error("{}: no value for `{}`", cannot_adopt(.path), .names.join("`, `"))]
+    MissingOutputs { path: String, names: Vec<String> },
+    #[error("no adopted step returns `{}`", sanitize(.name))]
+    UnknownOutput { name: String },
+    #[error("the output `{name}` must be of type {}", .kind.as_str())]
+    WrongType { name: String, kind: ParameterKind },
     /// Only a worker can store a file, an object or a large value.
-    NotInline {
-        name: String,
-    },
+    #[error(
+        "the output `{name}` cannot be set: it is a file, a directory, an object or larger than {} KiB",
+        LARGE_VALUE_BYTES >> 10
+    )]
+    NotInline { name: String },
+}
+
+fn cannot_adopt(path: &str) -> String {
+    format!("cannot adopt {}", sanitize(&format_step_path(path)))
 }
 
 impl AdoptedSteps {
@@ -202,45 +200,5 @@ fn parse(
         Err(not_inline())
     } else {
         Ok(value)
-    }
-}
-
-impl fmt::Display for AdoptionError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let cannot = |path: &str| format!("cannot adopt {}", sanitize(&format_step_path(path)));
-        match self {
-            Self::InvalidReason => {
-                write!(
-                    f,
-                    "adopting a step requires a reason of at most {REASON_BYTES_MAX} bytes"
-                )
-            }
-            Self::NoSuchStep { path } => write!(f, "{}: there is no such step", cannot(path)),
-            Self::NotATask { path } => write!(f, "{}: it is not a task", cannot(path)),
-            Self::NotFailed { path } => {
-                write!(
-                    f,
-                    "{}: it has neither failed nor been cancelled",
-                    cannot(path)
-                )
-            }
-            Self::InRestartedFrame { path } => {
-                write!(f, "{}: its enclosing step would restart", cannot(path))
-            }
-            Self::MissingOutputs { path, names } => {
-                write!(f, "{}: no value for `{}`", cannot(path), names.join("`, `"))
-            }
-            Self::UnknownOutput { name } => {
-                write!(f, "no adopted step returns `{}`", sanitize(name))
-            }
-            Self::WrongType { name, kind } => {
-                write!(f, "the output `{name}` must be of type {}", kind.as_str())
-            }
-            Self::NotInline { name } => write!(
-                f,
-                "the output `{name}` cannot be set: it is a file, a directory, an object or larger than {} KiB",
-                LARGE_VALUE_BYTES >> 10
-            ),
-        }
     }
 }

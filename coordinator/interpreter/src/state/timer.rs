@@ -10,7 +10,7 @@ use dagmar_types::time::LogTime;
 
 use super::node::NONE;
 
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Timers {
     pub rows: Column<TimerRow, 256>,
     /// The head of the linked list of free rows, or [`NONE`].
@@ -83,14 +83,18 @@ impl TimerRow {
 
 impl Freeze for TimerRow {}
 
-impl Timers {
-    pub fn new() -> Self {
+impl Default for Timers {
+    fn default() -> Self {
         Timers {
+            rows: Column::default(),
             first_free: NONE,
-            ..Timers::default()
+            sequence: 0,
+            order: SortedSet::new(),
         }
     }
+}
 
+impl Timers {
     pub fn set(&mut self, deadline: LogTime, event: TimerEvent) -> u32 {
         self.sequence += 1;
         let row = TimerRow {

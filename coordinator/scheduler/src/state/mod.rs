@@ -32,7 +32,7 @@ use crate::placement::locality::FileHolders;
 use crate::run_table::RunTable;
 
 /// All runs, workers and leases. Once the state has a log, only its entries change it.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct SchedulerState {
     /// The rules that the last leader wrote into the log.
     pub ruleset: Ruleset,
@@ -72,35 +72,6 @@ pub struct SchedulerState {
 }
 
 impl SchedulerState {
-    pub fn new() -> Self {
-        SchedulerState {
-            ruleset: Ruleset::baseline(),
-            cluster: ClusterId::default(),
-            time: LogTime::default(),
-            last_applied: LogIndex::default(),
-            leader_epoch: LeaderEpoch::default(),
-            last_run: RunNo(0),
-            ready_sequence: 0,
-            is_in_maintenance: false,
-            namespaces: NamespaceTable::default(),
-            runs: RunTable::default(),
-            workers: Workers::default(),
-            leases: Leases::default(),
-            lost_processes: LostProcesses::default(),
-            timers: Timers::new(),
-            staging: TrackedPerNamespace::default(),
-            next_expiry: Deadlines::default(),
-            validating: SortedSet::new(),
-            placer: Placer::default(),
-            external_footprints: PerNamespace::default(),
-            events: VecDeque::new(),
-            file_holders: FileHolders::new(),
-            run_queue: VecDeque::new(),
-            touched: Vec::new(),
-            census: Census::default(),
-        }
-    }
-
     /// The id under which this cluster knows a worker. A restored cluster trusts no worker of the
     /// old one, so each gets a new id. The lower half of the id is unchanged.
     pub fn scoped_worker_id(&self, worker: WorkerId) -> WorkerId {
@@ -184,11 +155,5 @@ impl SchedulerState {
     /// The number of a worker, even of one that has been removed.
     pub fn worker_no(&self, worker: WorkerId) -> Option<WorkerNo> {
         self.workers.number(worker)
-    }
-}
-
-impl Default for SchedulerState {
-    fn default() -> Self {
-        SchedulerState::new()
     }
 }

@@ -72,7 +72,7 @@ impl SchedulerState {
             last_applied: self.last_applied,
             leader_epoch: self.leader_epoch,
             workers: self.workers.freeze(),
-            ..SchedulerState::new()
+            ..SchedulerState::default()
         };
         // Who may approve a step depends on whether its run is local.
         copy.placer.pools.are_external = self.is_local();
@@ -214,7 +214,7 @@ impl Pack for SchedulerState {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let mut state = SchedulerState::new();
+        let mut state = SchedulerState::default();
         state.cluster = Pack::unpack(reader)?;
         state.time = Pack::unpack(reader)?;
         state.last_applied = Pack::unpack(reader)?;

@@ -39,10 +39,7 @@ impl State {
     pub fn clone_runs(&mut self, namespace: &Namespace, runs: &[RunId]) -> State {
         State {
             scheduler: self.scheduler.clone_runs(namespace, runs),
-            automation: Automation::default(),
-            members: Arc::default(),
-            audit: AuditBacklog::default(),
-            requests: RequestTable::default(),
+            ..State::default()
         }
     }
 

@@ -29,18 +29,20 @@ const VIEW_DEPTH_MAX: u32 = 512;
 const SHARED_TEXT_BYTES_MIN: usize = 16;
 
 /// The reason why a snapshot cannot be restored. Missing content is never guessed.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
+    #[error("a snapshot chunk {0}")]
     Envelope(EnvelopeError),
     /// A chunk is missing, repeated, or out of order.
-    OutOfOrder {
-        expected: u32,
-        found: u32,
-    },
+    #[error("expected snapshot chunk {expected}, found chunk {found}")]
+    OutOfOrder { expected: u32, found: u32 },
     /// The chunks end before the state is complete.
+    #[error("the snapshot is truncated")]
     Truncated,
     /// The checksums hold but the content is invalid: another program wrote it.
+    #[error("the snapshot contains {0}")]
     Malformed(&'static str),
+    #[error("invalid graph in the snapshot: {0}")]
     Graph(String),
 }
 
@@ -417,21 +419,3 @@ impl Pack for Arc<str> {
         reader.text()
     }
 }
-
-impl std::fmt::Display for RestoreError {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self {
-            RestoreError::Envelope(error) => write!(f, "a snapshot chunk {error}"),
-            RestoreError::OutOfOrder { expected, found } => {
-                write!(f, "expected snapshot chunk {expected}, found chunk {found}")
-            }
-            RestoreError::Truncated => f.write_str("the snapshot is truncated"),
-            RestoreError::Malformed(description) => {
-                write!(f, "the snapshot contains {description}")
-            }
-            RestoreError::Graph(reason) => write!(f, "invalid graph in the snapshot: {reason}"),
-        }
-    }
-}
-
-impl std::error::Error for RestoreError {}
