@@ -76,7 +76,7 @@ fn handles_failure(graph: &Graph, index: &StepIndex<'_>, path: &str, status: Nod
 
 /// Whether a node has an `on_failure` that does not lead to a `fail` terminal.
 fn recovers(section: &Section, node: NodeNo) -> bool {
-    let Some(mut last) = section.successor(node, EdgeKind::OnFailure) else {
+    let Some(mut last) = section.handler(node) else {
         return false;
     };
     while let Some(next) = section.successor(last, EdgeKind::Next) {

@@ -134,7 +134,7 @@ pub fn step_settings(graph: &Graph, number: SectionNo, node: NodeNo) -> Vec<(Str
         }
     }
     add("needs", needs.join(", "));
-    if let Some(handler) = section.successor(node, EdgeKind::OnFailure) {
+    if let Some(handler) = section.handler(node) {
         add("on_failure", section.name(handler).to_owned());
     }
     describe_condition(graph, number, node, &mut add);

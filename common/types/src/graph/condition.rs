@@ -88,6 +88,14 @@ impl Graph {
             .is_some_and(|condition| condition.finalizer.is_some())
     }
 
+    /// The nodes of a section for which [`Self::ends_section`] holds.
+    pub fn ending_finalizers(&self, section: SectionNo) -> impl Iterator<Item = NodeNo> {
+        self.conditions
+            .iter()
+            .filter(move |condition| condition.section == section && condition.ends_section)
+            .map(|condition| condition.node)
+    }
+
     /// Whether a node is a finalizer that waits for all regular steps of its section.
     pub fn ends_section(&self, section: SectionNo, node: NodeNo) -> bool {
         self.condition(section, node)

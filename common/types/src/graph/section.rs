@@ -200,6 +200,11 @@ impl Section {
         Some(target)
     }
 
+    /// The step that runs if this one fails.
+    pub fn handler(&self, node: NodeNo) -> Option<NodeNo> {
+        self.successor(node, EdgeKind::OnFailure)
+    }
+
     pub fn has_on_failure(&self, node: NodeNo) -> bool {
         self.edges(node).kinds.contains(&EdgeKind::OnFailure)
     }

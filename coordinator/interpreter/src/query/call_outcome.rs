@@ -12,21 +12,12 @@ use dagmar_run_log::{AttemptStatus, NodeStatus, display};
 use dagmar_types::ids::{NodeNo, SectionNo};
 use dagmar_types::lease::{CallFailure, CallOutcome, NamedValue};
 
-use super::records::FrameLocation;
+use super::records::{FrameLocation, StepInFrame};
 use crate::retry::MAY_HAVE_RUN;
 use crate::state::composite::{GroupRow, ItemRange};
 use crate::state::frame::FrameFlags;
 use crate::state::node::{EndReason, NodeSummary};
 use crate::state::run::RunRow;
-
-/// A step in a frame that has ended.
-struct EndedStep {
-    location: FrameLocation,
-    section: SectionNo,
-    node: NodeNo,
-    indices: Arc<[u32]>,
-    summary: NodeSummary,
-}
 
 impl RunRow {
     /// The outcome of the call whose frame has just ended with these flags.
@@ -79,40 +70,28 @@ impl RunRow {
         &self,
         group: &GroupRow,
         range: &ItemRange,
-    ) -> impl Iterator<Item = EndedStep> {
-        let location = FrameLocation::Ended {
-            block: range.block,
-            ended: None,
-        };
+    ) -> impl Iterator<Item = StepInFrame> {
+        let location = FrameLocation::of_range(range);
         let section = self.body(group, range.first);
-        let indices: Arc<[u32]> = group.indices.iter().copied().chain([range.first]).collect();
-        self.graph
-            .graph
-            .section(section)
-            .nodes()
-            .map(move |node| EndedStep {
-                location,
-                section,
-                node,
-                indices: indices.clone(),
-                summary: self.node_summary(location, node),
-            })
+        let indices = group.indices_of(range.first);
+        let nodes = self.graph.graph.section(section).nodes();
+        nodes.map(move |node| self.step_in(location, section, node, &indices))
     }
 
     /// Searches the frames of `step` in their order, if it is a composite.
     fn find_inside(
         &self,
-        step: &EndedStep,
-        find: fn(&Self, &GroupRow, &ItemRange) -> Option<EndedStep>,
-    ) -> Option<EndedStep> {
-        let group = self.group_of(step.section, step.node, &step.summary)?;
+        step: &StepInFrame,
+        find: fn(&Self, &GroupRow, &ItemRange) -> Option<StepInFrame>,
+    ) -> Option<StepInFrame> {
+        let group = self.group_of(step)?;
         (group.first..group.count)
             .filter_map(|frame| group.range_starting_at(frame))
             .find_map(|range| find(self, group, range))
     }
 
     /// The innermost failed step. One without a failure handler is preferred.
-    fn find_failed_step(&self, group: &GroupRow, range: &ItemRange) -> Option<EndedStep> {
+    fn find_failed_step(&self, group: &GroupRow, range: &ItemRange) -> Option<StepInFrame> {
         let step = self
             .steps_of_range(group, range)
             .filter(|step| step.summary.status == NodeStatus::Failed)
@@ -126,7 +105,7 @@ impl RunRow {
             .or(Some(step))
     }
 
-    fn find_unknown_step(&self, group: &GroupRow, range: &ItemRange) -> Option<EndedStep> {
+    fn find_unknown_step(&self, group: &GroupRow, range: &ItemRange) -> Option<StepInFrame> {
         self.steps_of_range(group, range).find_map(|step| {
             if self.has_unknown_effect(&step) {
                 return Some(step);
@@ -136,7 +115,7 @@ impl RunRow {
     }
 
     /// Whether a step with `idempotent: false` was lost or cancelled after it may have started.
-    fn has_unknown_effect(&self, step: &EndedStep) -> bool {
+    fn has_unknown_effect(&self, step: &StepInFrame) -> bool {
         let graph = &self.graph.graph;
         if !graph.runs_once(graph.section(step.section).kind(step.node))
             || step.summary.status == NodeStatus::Succeeded
@@ -153,14 +132,8 @@ impl RunRow {
         last_status.is_some_and(|status| status != AttemptStatus::Failed)
     }
 
-    fn failure_of_step(&self, step: &EndedStep) -> CallFailure {
-        let mut reason = self.describe_end(
-            step.location,
-            step.section,
-            step.node,
-            &step.summary,
-            &step.indices,
-        );
+    fn failure_of_step(&self, step: &StepInFrame) -> CallFailure {
+        let mut reason = self.describe_end(step);
         let mut exit_reason = None;
         let mut last_lines = Arc::default();
         let mut exception = None;

@@ -5,12 +5,12 @@
 
 use dagmar_run_log::{ApprovalDecision, NodeStatus};
 use dagmar_types::error::sanitize;
-use dagmar_types::graph::{BindError, CompositeMode, NodeKind, StepArgument};
+use dagmar_types::graph::{BindError, Composite, CompositeMode, NodeKind, StepArgument};
 use dagmar_types::ids::{NodeNo, SectionNo};
 use dagmar_types::large_value;
 use dagmar_types::limits::LARGE_VALUE_BYTES;
 
-use super::records::FrameLocation;
+use super::records::{FrameLocation, StepInFrame};
 use crate::state::calls::describe_divergence;
 use crate::state::composite::GroupRow;
 use crate::state::node::{EndReason, NodeSummary};
@@ -19,22 +19,15 @@ use crate::state::run::RunRow;
 impl RunRow {
     /// Why a step has ended; empty if its trials show the reason. For a step that has not ended,
     /// this describes the approval, time, child run or poll that it waits for, if any.
-    pub(super) fn describe_end(
-        &self,
-        location: FrameLocation,
-        section: SectionNo,
-        node: NodeNo,
-        summary: &NodeSummary,
-        indices: &[u32],
-    ) -> String {
-        let reason = if summary.status.has_ended() {
-            self.describe_end_reason(location, section, node, summary, indices)
-        } else if let FrameLocation::Open { first } = location {
-            self.describe_wait(first + node.0).unwrap_or_default()
+    pub(super) fn describe_end(&self, step: &StepInFrame) -> String {
+        let reason = if step.summary.status.has_ended() {
+            self.describe_end_reason(step)
+        } else if let FrameLocation::Open { first } = step.location {
+            self.describe_wait(first + step.node.0).unwrap_or_default()
         } else {
             String::new()
         };
-        match self.divergence_warning(summary) {
+        match self.divergence_warning(&step.summary) {
             Some(warning) if reason.is_empty() => warning,
             Some(warning) => format!("{reason}; {warning}"),
             None => reason,
@@ -48,24 +41,21 @@ impl RunRow {
         Some(format!("warning: {}", describe_divergence(call)))
     }
 
-    fn describe_end_reason(
-        &self,
-        location: FrameLocation,
-        section: SectionNo,
-        node: NodeNo,
-        summary: &NodeSummary,
-        indices: &[u32],
-    ) -> String {
-        let steps = self.graph.graph.section(section);
+    fn describe_end_reason(&self, step: &StepInFrame) -> String {
+        let summary = &step.summary;
+        let steps = self.graph.graph.section(step.section);
+        let composite = self.graph.graph.composite_of(step.section, step.node);
         let cause = || match summary.skip_cause() {
             Some(cause) => cause,
             None => unreachable!("a step that is skipped because of another one has a cause"),
         };
         let group = || summary.group().map(|group| self.groups.get(group));
-        let error = || {
-            let path = self.graph.graph.path(section, node, indices);
-            self.decision_errors.get(&*path).map_or("", |error| error)
+        let path = || {
+            self.graph
+                .graph
+                .path(step.section, step.node, &step.indices)
         };
+        let error = || self.decision_errors.get(&*path()).map_or("", |error| error);
 
         match summary.end_reason {
             EndReason::Normal => String::new(),
@@ -76,15 +66,17 @@ impl RunRow {
             ),
             EndReason::UpstreamSkipped => {
                 let is_cancelled =
-                    self.node_summary(location, cause()).status == NodeStatus::Cancelled;
+                    self.node_summary(step.location, cause()).status == NodeStatus::Cancelled;
                 let verb = if is_cancelled { "cancelled" } else { "skipped" };
                 format!("upstream {verb}: {}", steps.name(cause()))
             }
             EndReason::NotReached => "not reached".into(),
             EndReason::CrashLimit => "crash limit".into(),
-            EndReason::NoParameter => self.describe_missing_parameter(steps.kind(node)),
+            EndReason::NoParameter => composite
+                .map(describe_missing_parameter)
+                .unwrap_or_default(),
             EndReason::ArgumentsTooLarge => BindError::TooLarge.to_string(),
-            EndReason::NotAList => match self.parameter_of(steps.kind(node)) {
+            EndReason::NotAList => match composite.and_then(parameter_of) {
                 Some(name) => format!("parameter `{name}` is not a list"),
                 None => String::new(),
             },
@@ -94,13 +86,14 @@ impl RunRow {
                 .map(|group| self.describe_nested_failure(group))
                 .unwrap_or_default(),
             EndReason::NoBranch => group()
-                .map(|group| self.describe_missing_branch(group, steps.kind(node)))
+                .map(|group| self.describe_missing_branch(group))
                 .unwrap_or_default(),
-            EndReason::FailFast => self.describe_halt(section, indices).into(),
+            EndReason::FailFast => self.describe_halt(step.section, &step.indices).into(),
             EndReason::Disabled => "disabled: `enabled` is false".into(),
             EndReason::Bypassed | EndReason::ConditionFalse => "condition is false".into(),
             EndReason::ApprovalDecided => self
-                .approval_decision(section, node, indices)
+                .approvals
+                .get(&*path())
                 .map(ToString::to_string)
                 .unwrap_or_default(),
             EndReason::ConditionError => format!("cannot evaluate condition: {}", error()),
@@ -125,11 +118,11 @@ impl RunRow {
 
     /// Why the steps of a frame were stopped although their run was not.
     fn describe_halt(&self, mut section: SectionNo, mut indices: &[u32]) -> &'static str {
-        while let Some((parent, node)) = self.graph.graph.section(section).parent()
+        while let Some((parent, _)) = self.graph.graph.section(section).parent()
             && let Some((frame, outer_indices)) = indices.split_last()
         {
-            if let Some(location) = self.locate_frame(parent, outer_indices)
-                && let Some(group) = self.group_of(parent, node, &self.node_summary(location, node))
+            if let Some(group) = self.group_running(section, outer_indices)
+                && let group = self.groups.get(group)
                 && group.is_frame_cancelled(*frame)
             {
                 return match group.calls {
@@ -143,81 +136,13 @@ impl RunRow {
         "stopped by `fail_fast`"
     }
 
-    /// The last decision on an approval step.
-    pub(super) fn approval_decision(
-        &self,
-        section: SectionNo,
-        node: NodeNo,
-        indices: &[u32],
-    ) -> Option<&ApprovalDecision> {
-        self.approvals
-            .get(&*self.graph.graph.path(section, node, indices))
-    }
-
-    /// The parameter that a composite reads before it opens a frame.
-    fn parameter_of(&self, kind: NodeKind) -> Option<&str> {
-        let NodeKind::Composite(composite) = kind else {
-            return None;
-        };
-        match &self.graph.graph.composite(composite).mode {
-            CompositeMode::Map { items, .. } => items.plain_source(),
-            CompositeMode::Conditional { parameter, .. } => Some(parameter),
-            _ => None,
-        }
-    }
-
-    fn describe_missing_branch(&self, group: &GroupRow, kind: NodeKind) -> String {
+    fn describe_missing_branch(&self, group: &GroupRow) -> String {
         if large_value::as_reference(&group.items).is_none() {
             return format!("no branch for {}", sanitize(group.items.raw_json()));
         }
-        let name = self.parameter_of(kind).unwrap_or_default();
+        let name = parameter_of(self.composite(group)).unwrap_or_default();
         let max_kib = LARGE_VALUE_BYTES >> 10;
         format!("`{name}` is too long for a branch name (maximum {max_kib} KiB)")
-    }
-
-    fn describe_missing_parameter(&self, kind: NodeKind) -> String {
-        let NodeKind::Composite(composite) = kind else {
-            return String::new();
-        };
-        match &self.graph.graph.composite(composite).mode {
-            CompositeMode::Map { items, .. } => {
-                let names: Vec<_> = items
-                    .source_names()
-                    .map(|name| format!("`{name}`"))
-                    .collect();
-                format!(
-                    "parameter {} not found (needed to iterate)",
-                    names.join(" or ")
-                )
-            }
-            CompositeMode::Conditional { parameter, .. } => {
-                format!("parameter `{parameter}` not found (needed to choose a branch)")
-            }
-            CompositeMode::Nested {
-                arguments: with, ..
-            } => {
-                format!(
-                    "a parameter in `with` was not found (needs {})",
-                    referenced_parameters(with).join(", ")
-                )
-            }
-            CompositeMode::Dynamic {
-                parameter,
-                arguments: with,
-                ..
-            } if referenced_parameters(with).is_empty() => {
-                format!("parameter `{parameter}` not found (needed to generate the section)")
-            }
-            CompositeMode::Dynamic {
-                parameter,
-                arguments: with,
-                ..
-            } => {
-                let names = referenced_parameters(with).join(", ");
-                format!("a parameter was not found (needs `{parameter}`, {names})")
-            }
-            CompositeMode::Parallel { .. } | CompositeMode::Loop { .. } => String::new(),
-        }
     }
 
     fn describe_nested_failure(&self, group: &GroupRow) -> String {
@@ -251,10 +176,48 @@ impl RunRow {
     }
 }
 
+/// The parameter that a composite reads before it opens a frame.
+fn parameter_of(composite: &Composite) -> Option<&str> {
+    match &composite.mode {
+        CompositeMode::Map { items, .. } => items.plain_source(),
+        CompositeMode::Conditional { parameter, .. } => Some(parameter),
+        _ => None,
+    }
+}
+
+fn describe_missing_parameter(composite: &Composite) -> String {
+    match &composite.mode {
+        CompositeMode::Map { items, .. } => {
+            let names: Vec<_> = items
+                .source_names()
+                .map(|name| format!("`{name}`"))
+                .collect();
+            format!(
+                "parameter {} not found (needed to iterate)",
+                names.join(" or ")
+            )
+        }
+        CompositeMode::Conditional { parameter, .. } => {
+            format!("parameter `{parameter}` not found (needed to choose a branch)")
+        }
+        CompositeMode::Nested { arguments, .. } => {
+            let names = referenced_parameters(arguments);
+            format!("a parameter in `with` was not found (needs {names})")
+        }
+        CompositeMode::Dynamic {
+            parameter,
+            arguments,
+            ..
+        } => match referenced_parameters(arguments).as_str() {
+            "" => format!("parameter `{parameter}` not found (needed to generate the section)"),
+            names => format!("a parameter was not found (needs `{parameter}`, {names})"),
+        },
+        CompositeMode::Parallel { .. } | CompositeMode::Loop { .. } => String::new(),
+    }
+}
+
 /// The parameters that a section's `with` refers to.
-fn referenced_parameters(with: &[StepArgument]) -> Vec<String> {
-    with.iter()
-        .filter_map(StepArgument::source)
-        .map(|from| format!("`{from}`"))
-        .collect()
+fn referenced_parameters(with: &[StepArgument]) -> String {
+    let sources = with.iter().filter_map(StepArgument::source);
+    Vec::from_iter(sources.map(|from| format!("`{from}`"))).join(", ")
 }

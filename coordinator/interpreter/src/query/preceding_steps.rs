@@ -10,7 +10,8 @@ use dagmar_types::lease::{ExitReason, PrecedingResults};
 use dagmar_types::limits::FAILURES_REPORTED_MAX;
 use dagmar_types::value::Value;
 
-use super::records::FrameLocation;
+use super::records::{FrameLocation, StepInFrame};
+use crate::state::composite::GroupRow;
 use crate::state::frame::FrameFlags;
 use crate::state::node::{NONE, NodeFlags, NodeSummary};
 use crate::state::run::{RunRow, StopReason, StoredContext};
@@ -55,16 +56,9 @@ impl RunRow {
         }
         let frame = self.frames.get(self.nodes.get(row).frame);
         let section = frame.section;
-        let location = FrameLocation::Open {
-            first: frame.first_row,
-        };
+        let location = FrameLocation::of_frame(frame);
         let steps = self.graph.graph.section(section);
-        let is_handled_here = |node_no: NodeNo| {
-            steps
-                .edges(node_no)
-                .iter()
-                .any(|edge| edge == (EdgeKind::OnFailure, frame.node(row)))
-        };
+        let is_handled_here = |node_no| steps.handler(node_no) == Some(frame.node(row));
 
         let mut failures = FailureCollector {
             run: self,
@@ -75,7 +69,7 @@ impl RunRow {
             .nodes()
             .filter(|node_no| is_finalizer || is_handled_here(*node_no))
         {
-            failures.visit_node(location, section, node_no, &frame.indices);
+            failures.visit_step(&self.step_in(location, section, node_no, &frame.indices));
         }
 
         // A later step in a handler's chain does not directly follow a failure.
@@ -111,35 +105,24 @@ impl StoredContext {
 }
 
 impl FailureCollector<'_> {
-    fn visit_node(
-        &mut self,
-        location: FrameLocation,
-        section: SectionNo,
-        node_no: NodeNo,
-        indices: &[u32],
-    ) {
-        let run = self.run;
-        let summary = self.run.node_summary(location, node_no);
-        if summary.status != NodeStatus::Failed || self.entries.len() == FAILURES_REPORTED_MAX {
+    fn visit_step(&mut self, step: &StepInFrame) {
+        if step.summary.status != NodeStatus::Failed || self.entries.len() == FAILURES_REPORTED_MAX
+        {
             return;
         }
 
-        let kind = run.graph.graph.section(section).kind(node_no);
         let count_before = self.entries.len();
-        if matches!(kind, NodeKind::Composite(_))
-            && let Some(group) = summary.group()
-        {
+        if let Some(group) = self.run.group_of(step) {
             self.visit_group(group);
         }
 
         // A composite itself is reported only if nothing in it failed.
         if self.entries.len() == count_before {
-            self.add_failure(location, section, node_no, &summary, indices);
+            self.add_failure(step);
         }
     }
 
-    fn visit_group(&mut self, group: u32) {
-        let group_row = self.run.groups.get(group);
+    fn visit_group(&mut self, group_row: &GroupRow) {
         // In item order, not in order of completion.
         for index in group_row
             .range_by_item
@@ -151,38 +134,30 @@ impl FailureCollector<'_> {
                 return;
             }
             let section = self.run.body(group_row, range.first);
-            let location = FrameLocation::Ended {
-                block: range.block,
-                ended: None,
-            };
+            let location = FrameLocation::of_range(range);
             // The items of a range ended identically, so if any has failed, the first ones suffice.
             for frame in range.first..range.first + range.count.min(FAILURES_REPORTED_MAX as u32) {
-                let indices: Vec<u32> = group_row.indices.iter().copied().chain([frame]).collect();
+                let indices = group_row.indices_of(frame);
                 let outer_item = self.item.clone();
                 if self.run.composite(group_row).is_map() {
                     self.item = group_row.displayed_item(frame);
                 }
                 for node_no in self.run.graph.graph.section(section).nodes() {
-                    self.visit_node(location, section, node_no, &indices);
+                    self.visit_step(&self.run.step_in(location, section, node_no, &indices));
                 }
                 self.item = outer_item;
             }
         }
     }
 
-    fn add_failure(
-        &mut self,
-        location: FrameLocation,
-        section: SectionNo,
-        node_no: NodeNo,
-        summary: &NodeSummary,
-        indices: &[u32],
-    ) {
-        let path = self.run.graph.graph.path(section, node_no, indices);
-        let attempt = self.last_attempt(section, node_no, summary, indices);
-        let description = self
+    fn add_failure(&mut self, step: &StepInFrame) {
+        let path = self
             .run
-            .describe_end(location, section, node_no, summary, indices);
+            .graph
+            .graph
+            .path(step.section, step.node, &step.indices);
+        let attempt = self.last_attempt(step);
+        let description = self.run.describe_end(step);
         let reason = match attempt.reason {
             Some(reason) if description.is_empty() => display::exit_reason(reason),
             _ => description,
@@ -197,18 +172,10 @@ impl FailureCollector<'_> {
         ));
     }
 
-    fn last_attempt(
-        &self,
-        section: SectionNo,
-        node_no: NodeNo,
-        summary: &NodeSummary,
-        indices: &[u32],
-    ) -> FailedAttempt {
-        let imported = self
-            .run
-            .imported(section, node_no, indices)
-            .and_then(|mut record| record.attempts.pop());
-        match (self.run.last_trial(summary), imported) {
+    fn last_attempt(&self, step: &StepInFrame) -> FailedAttempt {
+        let imported = self.run.imported(step.section, step.node, &step.indices);
+        let imported = imported.and_then(|mut record| record.attempts.pop());
+        match (self.run.last_trial(&step.summary), imported) {
             (Some(trial), imported) => FailedAttempt {
                 // Attempt numbers continue across the retries of a run.
                 number: imported.map_or(0, |attempt| attempt.number) + u32::from(trial.number),
@@ -233,12 +200,8 @@ impl RunRow {
     /// The innermost map item around a frame, strings without quotes.
     pub fn enclosing_item(&self, section: SectionNo, indices: &[u32]) -> Option<String> {
         let (frame, outer_indices) = indices.split_last()?;
-        let (parent, node) = self.graph.graph.section(section).parent()?;
-        let group = self
-            .node_summary(self.locate_frame(parent, outer_indices)?, node)
-            .group()?;
-
-        let group_row = self.groups.get(group);
+        let (parent, _) = self.graph.graph.section(section).parent()?;
+        let group_row = self.groups.get(self.group_running(section, outer_indices)?);
         if self.composite(group_row).is_map() {
             group_row.displayed_item(*frame).map(|item| item.unquoted())
         } else {

@@ -4,6 +4,7 @@ use dagmar_run_log::watch::StepProgress;
 use dagmar_run_log::{AttemptStatus, NodeCounts, NodeRecord, NodeStatus, RunHold};
 use dagmar_types::ids::{Fence, NodeNo, SectionNo};
 use dagmar_types::time::{Span, WallTime};
+use std::sync::Arc;
 
 use super::records::FrameLocation;
 use super::running::RunningTrials;
@@ -41,10 +42,7 @@ impl RunRow {
         &'a self,
         running: Option<&'a RunningTrials>,
     ) -> impl Iterator<Item = StepProgress> + use<'a> {
-        let section = self.graph.graph.root();
-        let steps = section
-            .nodes()
-            .filter(|node_no| !section.kind(*node_no).is_terminal());
+        let steps = self.graph.graph.root().steps();
         steps.map(move |node_no| self.step_progress(node_no, running))
     }
 
@@ -53,9 +51,15 @@ impl RunRow {
         let first = self.frames.get(0).first_row;
         let node = self.nodes.get(first + node_no.0);
         let fence = Fence(node.fence);
-        let summary = NodeSummary::from_row(node);
-        let group = self.group_of(root, node_no, &summary);
-        let trial = self.last_trial(&summary);
+        let step = self.step_in(
+            FrameLocation::Open { first },
+            root,
+            node_no,
+            &Arc::default(),
+        );
+        let summary = &step.summary;
+        let group = self.group_of(&step);
+        let trial = self.last_trial(summary);
         // A running composite is `Leased` too, and a leased task may still be queued on its worker.
         let is_leased = summary.status == NodeStatus::Leased && group.is_none();
         let is_running = is_leased && running.is_none_or(|running| running.contains(fence));
@@ -77,9 +81,7 @@ impl RunRow {
         };
         let reason = match reused {
             Some(reused) => reused.reason,
-            None => self
-                .describe_end(FrameLocation::Open { first }, root, node_no, &summary, &[])
-                .into(),
+            None => self.describe_end(&step).into(),
         };
 
         StepProgress {

@@ -29,6 +29,7 @@ use super::inputs::InputTracker;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
 use crate::state::composite::{GroupRow, ItemRange};
+use crate::state::frame::FrameRow;
 use crate::state::gang::RankSummary;
 use crate::state::lease::LeaseRow;
 use crate::state::node::{EndReason, NodeSummary};
@@ -85,12 +86,27 @@ pub enum FrameLocation {
 }
 
 impl FrameLocation {
+    pub(super) fn of_frame(frame: &FrameRow) -> Self {
+        FrameLocation::Open {
+            first: frame.first_row,
+        }
+    }
+
     pub(super) fn of_range(range: &ItemRange) -> Self {
         FrameLocation::Ended {
             block: range.block,
             ended: (!range.is_distinct).then_some(range.ended_at),
         }
     }
+}
+
+/// A step in a frame that is open or has ended.
+pub(super) struct StepInFrame {
+    pub(crate) location: FrameLocation,
+    pub(crate) section: SectionNo,
+    pub(crate) node: NodeNo,
+    pub(crate) indices: Arc<[u32]>,
+    pub(crate) summary: NodeSummary,
 }
 
 /// The frames of one composite.
@@ -120,9 +136,7 @@ impl<'a> NodeRecords<'a> {
         run: &'a RunRow,
         running: Option<&'a RunningTrials>,
     ) -> Self {
-        let location = FrameLocation::Open {
-            first: run.frames.get(0).first_row,
-        };
+        let location = FrameLocation::of_frame(run.frames.get(0));
         let root = FrameCursor::new(location, SectionNo(0), Arc::default());
         NodeRecords {
             cluster,
@@ -252,15 +266,13 @@ impl Iterator for NodeRecords<'_> {
 
 impl FrameCursor {
     fn new(location: FrameLocation, section: SectionNo, indices: Arc<[u32]>) -> Self {
-        let enclosing = Arc::default();
-        let input_tracker = InputTracker::default();
         FrameCursor {
             location,
             section,
             next: 0,
             indices,
-            enclosing,
-            input_tracker,
+            enclosing: Arc::default(),
+            input_tracker: InputTracker::default(),
         }
     }
 }
@@ -294,9 +306,7 @@ impl CompositeCursor {
         }
 
         if let Some(frame) = run.frame_of_item(self.group, item) {
-            let location = FrameLocation::Open {
-                first: frame.first_row,
-            };
+            let location = FrameLocation::of_frame(frame);
             return Some(self.frame_record(run, location, NodeStatus::Leased));
         }
 
@@ -343,7 +353,7 @@ impl CompositeCursor {
         let group = run.groups.get(self.group);
         let item = self.next;
         let composite = run.composite(group);
-        let indices: Arc<[u32]> = group.indices.iter().copied().chain([item]).collect();
+        let indices = group.indices_of(item);
         let body = run.body(group, item);
         let path = format!(
             "{}.{}",
@@ -382,13 +392,10 @@ impl CompositeCursor {
         let count = (end - first).min(FOLDED_FRAMES_MAX);
         let labels = (0..count).map(|_| self.advance(run)).collect();
         let section = run.graph.graph.section(group.body);
-        let indices = group.indices.iter().copied().chain([first]).collect();
+        let indices = group.indices_of(first);
         let mut cursor = FrameCursor::new(location, group.body, indices);
         cursor.enclosing = self.enclosing.clone();
-        let steps = section
-            .nodes()
-            .filter(|node_no| !section.kind(*node_no).is_terminal());
-        let nodes = steps.map(|node_no| {
+        let nodes = section.steps().map(|node_no| {
             let record = run.node_record(cluster, &mut cursor, node_no);
             NodeRecord {
                 path: section.name(node_no).into(),
@@ -441,20 +448,13 @@ impl RunRow {
 
     pub fn locate_frame(&self, section: SectionNo, indices: &[u32]) -> Option<FrameLocation> {
         let [outer_indices @ .., item] = indices else {
-            return Some(FrameLocation::Open {
-                first: self.frames.get(0).first_row,
-            });
+            return Some(FrameLocation::of_frame(self.frames.get(0)));
         };
 
-        let (parent, composite) = self.graph.graph.section(section).parent()?;
-        let group = self
-            .node_summary(self.locate_frame(parent, outer_indices)?, composite)
-            .group()?;
+        let group = self.group_running(section, outer_indices)?;
         if let Some(frame) = self.frame_of_item(group, *item) {
             // After a retry of the composite, the item may run another generated section.
-            return (frame.section == section).then_some(FrameLocation::Open {
-                first: frame.first_row,
-            });
+            return (frame.section == section).then_some(FrameLocation::of_frame(frame));
         }
 
         let group = self.groups.get(group);
@@ -469,6 +469,13 @@ impl RunRow {
             .find_map(|first| group.range_starting_at(first))?;
         let contains_item = range.first + range.count > *item;
         contains_item.then(|| FrameLocation::of_range(range))
+    }
+
+    /// The group of the composite that runs `section`, in the frame that `indices` name.
+    pub(super) fn group_running(&self, section: SectionNo, indices: &[u32]) -> Option<u32> {
+        let (parent, composite) = self.graph.graph.section(section).parent()?;
+        let location = self.locate_frame(parent, indices)?;
+        self.node_summary(location, composite).group()
     }
 
     pub(crate) fn has_composites(&self, section: SectionNo) -> bool {
@@ -520,18 +527,26 @@ impl RunRow {
         }
     }
 
-    /// The frames of a node; None unless it is a composite that has started.
-    pub(super) fn group_of(
+    pub(super) fn step_in(
         &self,
+        location: FrameLocation,
         section: SectionNo,
-        node_no: NodeNo,
-        summary: &NodeSummary,
-    ) -> Option<&GroupRow> {
-        let kind = self.graph.graph.section(section).kind(node_no);
-        match kind {
-            NodeKind::Composite(_) => Some(self.groups.get(summary.group()?)),
-            _ => None,
+        node: NodeNo,
+        indices: &Arc<[u32]>,
+    ) -> StepInFrame {
+        StepInFrame {
+            location,
+            section,
+            node,
+            indices: indices.clone(),
+            summary: self.node_summary(location, node),
         }
+    }
+
+    /// The frames of a node; None unless it is a composite that has started.
+    pub(super) fn group_of(&self, step: &StepInFrame) -> Option<&GroupRow> {
+        self.graph.graph.composite_of(step.section, step.node)?;
+        Some(self.groups.get(step.summary.group()?))
     }
 
     pub(super) fn last_trial(&self, summary: &NodeSummary) -> Option<&TrialRow> {
@@ -545,7 +560,8 @@ impl RunRow {
         node_no: NodeNo,
     ) -> NodeRecord {
         let section = cursor.section;
-        let summary = self.node_summary(cursor.location, node_no);
+        let step = self.step_in(cursor.location, section, node_no, &cursor.indices);
+        let summary = &step.summary;
         let path: Arc<str> = self
             .graph
             .graph
@@ -557,9 +573,9 @@ impl RunRow {
             _ => None,
         };
 
-        let mut outputs = self.own_outputs(section, node_no, &summary);
+        let mut outputs = self.own_outputs(&step);
         if summary.end_reason == EndReason::WaitEnded && summary.status == NodeStatus::Succeeded {
-            outputs.extend(self.child_result(section, node_no, &path));
+            outputs.extend(self.child_result(&step, &path));
         }
         if let Some(reused) = reused {
             for (name, value) in &reused.outputs {
@@ -572,17 +588,15 @@ impl RunRow {
             }
         }
 
-        let group = self.group_of(section, node_no, &summary);
+        let group = self.group_of(&step);
         let mut metadata = match reused {
             Some(reused) => reused.metadata.clone(),
             None if group.is_some() => StepMetadata::default(),
-            None => self.own_metadata(&summary),
+            None => self.own_metadata(summary),
         };
         let mut reason = match reused {
             Some(reused) => reused.reason.clone(),
-            None => self
-                .describe_end(cursor.location, section, node_no, &summary, &cursor.indices)
-                .into(),
+            None => self.describe_end(&step).into(),
         };
         let graph = &self.graph.graph;
         let was_to_repeat = imported
@@ -597,10 +611,7 @@ impl RunRow {
             reason = format!("{reason}; the next retry repeats it").into();
         }
         let approval = match summary.end_reason {
-            EndReason::ApprovalDecided => self
-                .approval_decision(section, node_no, &cursor.indices)
-                .cloned()
-                .map(Box::new),
+            EndReason::ApprovalDecided => self.approvals.get(&*path).cloned().map(Box::new),
             _ => reused.and_then(|reused| reused.approval.clone()),
         };
         let wait_ended_at = match summary.end_reason {
@@ -611,7 +622,7 @@ impl RunRow {
         // Attempt numbers continue across the retries of a run.
         let earlier_attempts = imported.as_ref().map_or(0, NodeRecord::last_attempt);
         let mut attempts = imported.map_or_else(Vec::new, |imported| imported.attempts);
-        for mut attempt in self.own_attempts(cluster, cursor, node_no, &summary) {
+        for mut attempt in self.own_attempts(cluster, cursor, &step) {
             attempt.number += earlier_attempts;
             attempts.push(attempt);
         }
@@ -653,32 +664,23 @@ impl RunRow {
     }
 
     /// The output of a step that returns the result of its child run.
-    fn child_result(
-        &self,
-        section: SectionNo,
-        node_no: NodeNo,
-        path: &str,
-    ) -> Option<RankedOutput> {
+    fn child_result(&self, step: &StepInFrame, path: &str) -> Option<RankedOutput> {
         let graph = &self.graph.graph;
-        let NodeKind::Wait(wait) = graph.section(section).kind(node_no) else {
+        let NodeKind::Wait(wait) = graph.section(step.section).kind(step.node) else {
             return None;
         };
         Some(RankedOutput {
             name: graph.wait(wait).output()?.into(),
-            rank: rank_of(self.rank(section, node_no), OutputSource::File),
+            rank: rank_of(self.rank(step.section, step.node), OutputSource::File),
             value: self.child_results.get(path)?.clone(),
         })
     }
 
     /// What a node has written in this generation.
-    fn own_outputs(
-        &self,
-        section: SectionNo,
-        node_no: NodeNo,
-        summary: &NodeSummary,
-    ) -> Vec<RankedOutput> {
+    fn own_outputs(&self, step: &StepInFrame) -> Vec<RankedOutput> {
+        let summary = &step.summary;
         let mut outputs: Vec<RankedOutput> = Vec::new();
-        if let Some(group) = self.group_of(section, node_no, summary) {
+        if let Some(group) = self.group_of(step) {
             group.outputs.for_each(&mut |name, rank, value| {
                 outputs.push(RankedOutput {
                     name: name.clone(),
@@ -694,7 +696,7 @@ impl RunRow {
             for output in &details.outputs {
                 // The parameters of a failed step are discarded.
                 if is_success || !OutputKind::Parameter.matches(&output.key) {
-                    let rank = rank_of(self.rank(section, node_no), output.source);
+                    let rank = rank_of(self.rank(step.section, step.node), output.source);
                     outputs.push(RankedOutput {
                         name: output.key.clone(),
                         rank,
@@ -711,16 +713,14 @@ impl RunRow {
         &self,
         cluster: &dyn ClusterTables,
         cursor: &mut FrameCursor,
-        node_no: NodeNo,
-        summary: &NodeSummary,
+        step: &StepInFrame,
     ) -> Vec<AttemptRecord> {
-        let NodeKind::Task(task) = self.graph.graph.section(cursor.section).kind(node_no) else {
+        let Some(task) = self.graph.graph.task_of(step.section, step.node) else {
             return Vec::new();
         };
-        let task = self.graph.graph.task(task);
 
         let mut trials = Vec::new();
-        let mut next = summary.last_trial();
+        let mut next = step.summary.last_trial();
         while let Some(number) = next {
             let trial = self.trials.get(number);
             trials.push(trial);
@@ -731,8 +731,8 @@ impl RunRow {
         for trial in trials.into_iter().rev() {
             attempts.push(attempt_record(cluster, cursor, task, trial));
         }
-        if summary.status == NodeStatus::Leased {
-            attempts.extend(self.running_attempt(cluster, cursor, task, node_no));
+        if step.summary.status == NodeStatus::Leased {
+            attempts.extend(self.running_attempt(cluster, cursor, task, step.node));
         }
         attempts
     }
@@ -847,9 +847,7 @@ impl RunRow {
             RestartTarget::Step(row) => {
                 let node = self.nodes.get(row);
                 let frame = self.frames.get(node.frame);
-                let location = FrameLocation::Open {
-                    first: frame.first_row,
-                };
+                let location = FrameLocation::of_frame(frame);
                 let mut cursor = FrameCursor::new(location, frame.section, frame.indices.clone());
                 cursor.enclosing = self.enclosing_views(node.frame);
                 let record = self.node_record(cluster, &mut cursor, frame.node(row));
@@ -889,10 +887,7 @@ impl RunRow {
     pub fn has_failed(&self, group: u32, item: u32) -> bool {
         let group_row = self.groups.get(group);
         group_row.range_starting_at(item).is_some_and(|range| {
-            let location = FrameLocation::Ended {
-                block: range.block,
-                ended: None,
-            };
+            let location = FrameLocation::of_range(range);
             self.frame_status(location, self.body(group_row, item)) == NodeStatus::Failed
         })
     }

@@ -34,11 +34,7 @@ impl RunRow {
                 });
             };
 
-            let NodeKind::Composite(composite) = self.graph.graph.section(section).kind(node_no)
-            else {
-                return None;
-            };
-            let composite = self.graph.graph.composite(composite);
+            let composite = self.graph.graph.composite_of(section, node_no)?;
             // A composite that has not started has no group, and so no frames.
             let group = node.group()?;
 
@@ -67,9 +63,7 @@ impl RunRow {
             let has_item =
                 |range: &&ItemRange| (range.first..range.first + range.count).contains(&item);
             location = if let Some(frame) = self.frame_of_item(group, item) {
-                FrameLocation::Open {
-                    first: frame.first_row,
-                }
+                FrameLocation::of_frame(frame)
             } else if let Some(range) = group_row.ranges.iter().find(has_item) {
                 FrameLocation::of_range(range)
             } else {

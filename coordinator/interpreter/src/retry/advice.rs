@@ -9,6 +9,7 @@ use dagmar_run_log::retry::RetrySelection;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::graph::is_inside;
 
+use super::changes::self_and_ancestors;
 use super::marks::AdoptedSteps;
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::rerun_set::RerunSet;
@@ -52,7 +53,7 @@ impl Adviser<'_> {
         let named = SortedSet::from_iter(steps.iter().copied());
         let mut repeated = Vec::new();
         for path in self.outcomes.executed_non_idempotent() {
-            let is_named = prefixes(path).any(|step| named.contains(step));
+            let is_named = self_and_ancestors(path).any(|step| named.contains(step));
             if is_named && !self.selection.covers(path) {
                 repeated.push(path.clone());
             }
@@ -91,7 +92,8 @@ impl Adviser<'_> {
                 continue;
             }
             // A function that runs again retries its failed calls.
-            let is_in_call = prefixes(path).any(|step| !self.outcomes.calls(step).is_empty());
+            let is_in_call =
+                self_and_ancestors(path).any(|step| !self.outcomes.calls(step).is_empty());
             let follows_another = is_in_call
                 || rerun.functions.contains(path)
                 || rerun.is_restarted_by(&rerun.from_scratch, path);
@@ -103,18 +105,11 @@ impl Adviser<'_> {
     }
 }
 
-/// The composites around a step, outermost first, and then the step itself.
-fn prefixes(path: &str) -> impl Iterator<Item = &str> {
-    let dots = path.match_indices('.').map(|(at, _)| at);
-    // Names of steps and keys of frames alternate.
-    dots.chain([path.len()]).step_by(2).map(|end| &path[..end])
-}
-
 /// Names a composite in place of many steps in it. The paths have `depth` composites in common.
 fn shorten(paths: Vec<&str>, depth: usize) -> Vec<&str> {
     let mut groups: SortedMap<&str, Vec<&str>> = SortedMap::new();
     for path in paths {
-        let step = prefixes(path).nth(depth).unwrap_or(path);
+        let step = self_and_ancestors(path).nth(depth).unwrap_or(path);
         groups.entry(step).or_default().push(path);
     }
 

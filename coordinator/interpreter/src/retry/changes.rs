@@ -20,6 +20,7 @@ use dagmar_types::scope::Rank;
 use dagmar_types::step_path::wildcard_path;
 
 use super::PlanReason;
+use super::outcomes::non_idempotent_paths;
 use super::owner_edges::OwnerEdges;
 use crate::state::step_labels::{StepId, StepLabels};
 
@@ -181,12 +182,9 @@ impl GraphChanges {
     fn find_regenerated(&self, earlier: &Graph, changed: &Graph) -> SortedSet<String> {
         // `may_contain` takes no wildcards, so item 0 stands for all items.
         let may_be_generated = |path: &str| changed.may_contain(&path.replace(".*.", ".0."));
-        earlier
-            .steps()
-            .filter(|(_, task)| task.guarantees.at_most_once)
-            .map(|(path, _)| wildcard_path(&path))
-            .filter(|path| !self.has_step(path) && may_be_generated(path))
-            .collect()
+        let mut paths = non_idempotent_paths(earlier);
+        paths.retain(|path| !self.has_step(path) && may_be_generated(path));
+        paths
     }
 
     /// Why a task runs again: the reasons of the outermost enclosing step that has any, or else
@@ -312,7 +310,8 @@ pub(super) fn enclosing(path: &str) -> impl Iterator<Item = &str> {
         .map(|(end, _)| &path[..end])
 }
 
-fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
+/// The composites around a step, outermost first, and then the step itself.
+pub(super) fn self_and_ancestors(path: &str) -> impl Iterator<Item = &str> {
     enclosing(path).chain([path])
 }
 
@@ -359,10 +358,7 @@ impl Comparison<'_> {
         // Find each step's own reasons to run again.
         let mut reasons = SortedMap::new();
         let mut reevaluated = SortedSet::new();
-        for node in section.nodes() {
-            if section.kind(node).is_terminal() {
-                continue;
-            }
+        for node in section.steps() {
             let name = section.name(node);
             let path = format!("{prefix}{name}");
             let deciding = self.deciding_at(number, node);
@@ -510,10 +506,8 @@ impl Comparison<'_> {
             .condition(section, node)
             .and_then(|condition| condition.when.as_deref())
             .unwrap_or("");
-        let referenced = match graph.section(section).kind(node) {
-            NodeKind::Composite(composite) => graph.composite(composite).referenced_names(),
-            _ => Vec::new(),
-        };
+        let composite = graph.composite_of(section, node);
+        let referenced = composite.map_or_else(Vec::new, Composite::referenced_names);
         // A substring match can only err towards running a step again.
         let is_read = |name: &str| when.contains(name) || referenced.contains(&name);
         self.external
@@ -818,11 +812,7 @@ fn propagate_downstream(
     reasons: &mut SortedMap<NodeNo, Vec<PlanReason>>,
 ) {
     let section = graph.section(number);
-    let finalizers = graph
-        .conditions
-        .iter()
-        .filter(|condition| condition.section == number && condition.ends_section);
-    for node in finalizers.map(|condition| condition.node) {
+    for node in graph.ending_finalizers(number) {
         if let Some(step_reasons) = reasons.get_mut(&node)
             && step_reasons.is_empty()
         {
@@ -921,18 +911,12 @@ fn changed_position<'a>(previous: &StepInfo<'a>, current: &StepInfo<'a>) -> Vec<
 /// The steps of a section by name.
 fn steps_by_name(graph: &Graph, number: SectionNo) -> SortedMap<&str, StepInfo<'_>> {
     let section = graph.section(number);
-    let mut needs = vec![Vec::new(); section.len() as usize];
-    for node in section.nodes() {
-        for (kind, target) in section.edges(node).iter() {
-            needs[target.0 as usize].push((kind, section.name(node)));
-        }
-    }
+    let incoming = section.incoming_edges();
 
     let mut steps = SortedMap::new();
-    for (node, mut needs) in section.nodes().zip(needs) {
-        if section.kind(node).is_terminal() {
-            continue;
-        }
+    for node in section.steps() {
+        let edges = incoming[node.0 as usize].iter();
+        let mut needs = Vec::from_iter(edges.map(|(kind, from)| (*kind, section.name(*from))));
         needs.sort_unstable();
         let condition = graph.condition(number, node).map(|condition| {
             let states = condition

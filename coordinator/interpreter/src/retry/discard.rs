@@ -12,6 +12,7 @@ use dagmar_types::collections::SortedSet;
 use dagmar_types::graph::Graph;
 use dagmar_types::step_path::wildcard_path;
 
+use super::outcomes::non_idempotent_paths;
 use super::{encode, encode_frame, without_result};
 use crate::state::imported::ImportedSteps;
 
@@ -40,11 +41,7 @@ impl ImportedSteps {
 
     /// The path of a step with `idempotent: false` that has run, and that was to keep its result.
     pub fn first_non_idempotent_result(&self, graph: &Graph) -> Option<Arc<str>> {
-        let non_idempotent: SortedSet<String> = graph
-            .steps()
-            .filter(|(_, task)| task.guarantees.at_most_once)
-            .map(|(path, _)| wildcard_path(&path))
-            .collect();
+        let non_idempotent = non_idempotent_paths(graph);
         let mut first = None;
         self.for_each_step(|step| {
             let has_run = step.status.has_ended() && !step.attempts.is_empty();

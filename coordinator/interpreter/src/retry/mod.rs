@@ -34,7 +34,7 @@ use dagmar_types::metadata::StepMetadata;
 use dagmar_types::output::OutputKind;
 use dagmar_types::step_path::format_step_reference;
 use dagmar_types::value::Value;
-use dagmar_types::{data, large_value};
+use dagmar_types::{data, encoding, large_value};
 pub use marks::{AdoptedSteps, AdoptionError};
 use outcomes::{NonIdempotentSteps, StepOutcomes, has_started};
 pub use reason::PlanReason;
@@ -93,16 +93,11 @@ pub struct RetryPlanner<'a> {
     changes: Option<GraphChanges>,
     /// The run whose results a new run reuses.
     source: Option<RunId>,
-    start: StartFrame,
-    call_reuse: CallReuse,
-}
-
-/// The frame within which steps may run again. Usually that is the whole run.
-#[derive(Debug)]
-struct StartFrame {
+    /// The frame within which steps may run again. Usually that is the whole run.
     section: SectionNo,
-    /// The number of the frame in each enclosing composite.
+    /// The number of that frame in each enclosing composite.
     indices: Vec<u32>,
+    call_reuse: CallReuse,
 }
 
 /// A retry plan. It makes the second pass over the run log, and collects what to import.
@@ -186,7 +181,7 @@ pub fn encode_import(
 
 /// The records of an import. `apply` refuses what cannot be decoded.
 pub fn decode_import(bytes: &[u8]) -> impl Iterator<Item = RunLogEntry> {
-    let steps: Vec<(&str, &[u8])> = dagmar_types::encoding::decode(bytes).unwrap_or_default();
+    let steps: Vec<(&str, &[u8])> = encoding::decode(bytes).unwrap_or_default();
     steps
         .into_iter()
         .filter_map(|(_, record)| decode_entry(record).ok())
@@ -218,9 +213,7 @@ fn without_result(node: NodeRecord) -> NodeRecord {
 }
 
 fn encode(node: NodeRecord) -> Vec<u8> {
-    let mut record = Vec::new();
-    encode_entry(&RunLogEntry::Node(node), &mut record);
-    record
+    encoding::encode(&RunLogEntry::Node(node))
 }
 
 fn encode_frame(frame: FrameRecord) -> Vec<u8> {
@@ -229,9 +222,7 @@ fn encode_frame(frame: FrameRecord) -> Vec<u8> {
         label: Arc::default(),
         ..frame
     };
-    let mut record = Vec::new();
-    encode_entry(&RunLogEntry::Frame(frame), &mut record);
-    record
+    encoding::encode(&RunLogEntry::Frame(frame))
 }
 
 impl<'a> RetryPlanner<'a> {
@@ -245,10 +236,8 @@ impl<'a> RetryPlanner<'a> {
             outcomes,
             changes: None,
             source: None,
-            start: StartFrame {
-                section: SectionNo(0),
-                indices: Vec::new(),
-            },
+            section: SectionNo(0),
+            indices: Vec::new(),
             call_reuse: CallReuse::ValidOrRefuse,
         }
     }
@@ -260,7 +249,8 @@ impl<'a> RetryPlanner<'a> {
     /// Plans only one frame, for a call that its function makes again.
     pub fn within(self, section: SectionNo, indices: Vec<u32>) -> Self {
         RetryPlanner {
-            start: StartFrame { section, indices },
+            section,
+            indices,
             ..self
         }
     }
@@ -318,18 +308,10 @@ impl<'a> RetryPlanner<'a> {
             return Err(RetryError::NoSuchStep { path: path.clone() });
         }
 
-        let rerun = plan::rerun_set(
-            self.graph,
-            &self.start,
-            &self.selection,
-            &self.marks,
-            &self.outcomes,
-            self.changes.as_ref(),
-            self.call_reuse,
-        );
+        let rerun = self.rerun_set();
         let is_empty = rerun.is_none();
         // A call that was cancelled between two steps repeats neither, but still has to continue.
-        let is_whole_run = self.start.indices.is_empty();
+        let is_whole_run = self.indices.is_empty();
         if is_empty && is_whole_run && self.changes.is_none() {
             return Err(RetryError::NothingToRun);
         }
@@ -358,10 +340,10 @@ impl<'a> RetryPlanner<'a> {
             };
             adviser.advise(answer)
         };
-        if let Err(unwound) = rerun.check_unwound_functions(&self.outcomes) {
+        if let Err(section) = rerun.check_unwound_functions(&self.outcomes) {
             return Err(RetryError::Unwound {
-                function: unwound.function,
-                advice: advise(&rerun, &unwound.section),
+                function: rerun.unwound_functions[&section].clone(),
+                advice: advise(&rerun, &section),
             });
         }
 
@@ -474,8 +456,7 @@ impl RetryPlan {
         // The labels can be derived from the map's list.
         repeated.labels.clear();
         let key = range_key(&repeated.composite, repeated.first_index);
-        let mut record = Vec::new();
-        encode_entry(&RunLogEntry::Repeated(repeated), &mut record);
+        let record = encoding::encode(&RunLogEntry::Repeated(repeated));
         self.steps.insert(key.into(), record);
         Ok(())
     }

@@ -55,19 +55,15 @@ pub(super) fn has_started(node: &NodeRecord) -> bool {
 #[derive(Debug, Default)]
 pub(super) struct NonIdempotentSteps(SortedSet<String>);
 
-impl NonIdempotentSteps {
-    fn of(graph: &Graph) -> Self {
-        let mut paths = SortedSet::new();
-        for (number, section) in (0..).map(SectionNo).zip(&graph.sections) {
-            for node in section.nodes() {
-                if graph.runs_once(section.kind(node)) {
-                    paths.insert(wildcard_path(&graph.path(number, node, &[])));
-                }
-            }
-        }
-        NonIdempotentSteps(paths)
-    }
+pub(super) fn non_idempotent_paths(graph: &Graph) -> SortedSet<String> {
+    let runs_once = |&(section, node): &_| graph.runs_once(graph.section(section).kind(node));
+    let steps = graph.nodes().filter(runs_once);
+    steps
+        .map(|(section, node)| wildcard_path(&graph.path(section, node, &[])))
+        .collect()
+}
 
+impl NonIdempotentSteps {
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
@@ -130,7 +126,7 @@ impl StepOutcomes {
     /// Calls [`Self::look_for`] with each of the `selected` paths.
     pub fn new(graph: &Graph, selected: &SortedSet<String>) -> Self {
         let mut outcomes = StepOutcomes {
-            non_idempotent: NonIdempotentSteps::of(graph),
+            non_idempotent: NonIdempotentSteps(non_idempotent_paths(graph)),
             ..StepOutcomes::default()
         };
         for path in selected {

@@ -16,7 +16,7 @@ use super::marks::AdoptedSteps;
 use super::outcomes::{StepOutcome, StepOutcomes};
 use super::owner_edges::OwnerEdges;
 use super::rerun_set::RerunSet;
-use super::{CallReuse, GraphChanges, StartFrame};
+use super::{CallReuse, GraphChanges, RetryPlanner};
 use crate::rules::failure_causes;
 
 /// Which steps are retried besides those selected by name. Cancelled steps always are.
@@ -38,39 +38,30 @@ struct RerunSearch<'a> {
     rerun: RerunSet,
 }
 
-/// Returns what runs again; None if nothing is left to run, not even an unstarted item.
-pub(super) fn rerun_set(
-    graph: &Graph,
-    start: &StartFrame,
-    selection: &RetrySelection,
-    marks: &AdoptedSteps,
-    outcomes: &StepOutcomes,
-    changes: Option<&GraphChanges>,
-    call_reuse: CallReuse,
-) -> Option<RerunSet> {
-    let (causes, mut selected) = match selection {
-        RetrySelection::Failed => (Causes::UnhandledFailures, SortedSet::new()),
-        RetrySelection::AllFailed => (Causes::AllFailures, SortedSet::new()),
-        RetrySelection::Named(paths) => (
-            Causes::OnlyCancelled,
-            paths.iter().map(String::as_str).collect(),
-        ),
-    };
+impl RetryPlanner<'_> {
+    /// Returns what runs again; None if nothing is left to run, not even an unstarted item.
+    pub(super) fn rerun_set(&self) -> Option<RerunSet> {
+        let causes = match self.selection {
+            RetrySelection::Failed => Causes::UnhandledFailures,
+            RetrySelection::AllFailed => Causes::AllFailures,
+            RetrySelection::Named(_) => Causes::OnlyCancelled,
+        };
 
-    // The result of an adopted step changes, as if it ran again.
-    selected.extend(marks.paths().map(String::as_str));
-    let mut search = RerunSearch {
-        graph,
-        outcomes,
-        selected,
-        marks,
-        changes,
-        call_reuse,
-        rerun: RerunSet::default(),
-    };
-    search
-        .search_frame(start.section, &start.indices, causes)
-        .then_some(search.rerun)
+        // The result of an adopted step changes, as if it ran again.
+        let named = self.selection.named().into_iter().flatten();
+        let selected = named.chain(self.marks.paths()).map(String::as_str);
+        let mut search = RerunSearch {
+            graph: self.graph,
+            outcomes: &self.outcomes,
+            selected: selected.collect(),
+            marks: &self.marks,
+            changes: self.changes.as_ref(),
+            call_reuse: self.call_reuse,
+            rerun: RerunSet::default(),
+        };
+        let has_work = search.search_frame(self.section, &self.indices, causes);
+        has_work.then_some(search.rerun)
+    }
 }
 
 impl RerunSearch<'_> {
@@ -84,11 +75,8 @@ impl RerunSearch<'_> {
         let mut sources = Vec::new();
         let mut rerun_nodes = SortedSet::new();
         let mut sections_with_calls = Vec::new();
-        for node in section.nodes() {
+        for node in section.steps() {
             let kind = section.kind(node);
-            if kind.is_terminal() {
-                continue;
-            }
             let path = graph.path(number, node, indices);
             let is_unhandled = || !section.has_on_failure(node) || led_to_fail.contains(&node);
             let is_cause = match self.outcomes.get(&path) {
@@ -167,11 +155,7 @@ impl RerunSearch<'_> {
         let mut reached = rerun_nodes.clone();
 
         // These finalizers follow all other steps of the section, without an edge from them.
-        let finalizers = graph
-            .conditions
-            .iter()
-            .filter(|condition| condition.section == number && condition.ends_section)
-            .map(|condition| condition.node);
+        let finalizers = graph.ending_finalizers(number);
         // Finalizers do not follow each other, so those that the loop adds must not count.
         let initial_sources = sources.clone();
         for finalizer in finalizers {

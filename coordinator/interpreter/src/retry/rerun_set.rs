@@ -48,13 +48,6 @@ pub(super) struct RerunSet {
     pub(crate) protected: SortedSet<Arc<str>>,
 }
 
-/// A function that would replay calls which it may have undone.
-pub(super) struct UnwoundFunction {
-    pub(crate) function: String,
-    /// The section with its calls.
-    pub(crate) section: String,
-}
-
 impl RerunSet {
     pub fn check_mark(&self, step: &str, outcomes: &StepOutcomes) -> Result<(), AdoptionError> {
         let path = step.to_owned();
@@ -74,19 +67,14 @@ impl RerunSet {
     }
 
     /// Refuses to replay calls that may have been undone. That is no concern if all calls of the
-    /// function run again anyway, for example because a step before it does.
-    pub fn check_unwound_functions(
-        &mut self,
-        outcomes: &StepOutcomes,
-    ) -> Result<(), UnwoundFunction> {
+    /// function run again anyway, for example because a step before it does. The error is the
+    /// path of the section with these calls.
+    pub fn check_unwound_functions(&mut self, outcomes: &StepOutcomes) -> Result<(), String> {
         for section in outcomes.unwound_sections() {
             if self.contains(section) {
                 self.fresh_starts.insert(section.clone());
-            } else if let Some(function) = self.unwound_functions.get(section) {
-                return Err(UnwoundFunction {
-                    function: function.clone(),
-                    section: section.clone(),
-                });
+            } else if self.unwound_functions.contains_key(section) {
+                return Err(section.clone());
             }
         }
         Ok(())
@@ -216,15 +204,6 @@ fn is_handler(graph: &Graph, path: &str) -> bool {
         return false;
     };
     let section = graph.section(step.section);
-    let leads_here = |node| {
-        section
-            .edges(node)
-            .iter()
-            .any(|edge| edge == (EdgeKind::OnFailure, step.node))
-    };
-
-    graph
-        .condition(step.section, step.node)
-        .is_some_and(|condition| condition.finalizer.is_some())
-        || section.nodes().any(leads_here)
+    let leads_here = |node| section.handler(node) == Some(step.node);
+    graph.is_finalizer(step.section, step.node) || section.nodes().any(leads_here)
 }

@@ -160,6 +160,11 @@ impl GroupRow {
             && self.ended == self.frame_count() + self.dropped_count() + u32::from(self.is_reducing)
     }
 
+    /// The indices of one of its frames.
+    pub fn indices_of(&self, frame: u32) -> Arc<[u32]> {
+        self.indices.iter().copied().chain([frame]).collect()
+    }
+
     /// The number of frames known so far, excluding a reducer's and those that a stream has dropped.
     pub fn frame_count(&self) -> u32 {
         match &self.added {

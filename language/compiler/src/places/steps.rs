@@ -83,10 +83,8 @@ impl<'a> Step<'a> {
 
     fn handles_failure(self) -> bool {
         let section = self.graph.section(self.section);
-        section
-            .nodes()
-            .flat_map(|node| section.edges(node).iter())
-            .any(|edge| edge == (EdgeKind::OnFailure, self.node))
+        let mut nodes = section.nodes();
+        nodes.any(|node| section.handler(node) == Some(self.node))
     }
 }
 

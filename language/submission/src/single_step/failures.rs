@@ -156,8 +156,7 @@ fn preceding_step_names(graph: &Graph, section: SectionNo, step: NodeNo) -> Vec<
         let precedes = if is_cleanup {
             !graph.is_finalizer(section, node)
         } else {
-            let edges = steps.edges(node);
-            edges.iter().any(|edge| edge == (EdgeKind::OnFailure, step))
+            steps.handler(node) == Some(step)
         };
         if precedes {
             names.push(steps.name(node));

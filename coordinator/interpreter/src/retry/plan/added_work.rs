@@ -68,9 +68,7 @@ impl<'a> RerunSearch<'a> {
         node: NodeNo,
         indices: &[u32],
     ) -> Option<SectionWithCalls<'a>> {
-        let NodeKind::Composite(composite) = self.graph.section(section).kind(node) else {
-            return None;
-        };
+        let composite = self.graph.composite_of(section, node)?;
         let path = self.graph.path(section, node, indices);
         let calls = self.outcomes.calls(&path);
         if calls.is_empty() {
@@ -83,7 +81,7 @@ impl<'a> RerunSearch<'a> {
             node,
             path,
             indices: indices.to_vec(),
-            composite: self.graph.composite(composite),
+            composite,
             calls,
         })
     }
