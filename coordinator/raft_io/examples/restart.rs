@@ -15,7 +15,7 @@ use dagmar_scheduler::command::{SubmitRun, WorkerHello};
 use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
 use dagmar_state_machine::{State, stored};
 use dagmar_state_types::effect::{ApplyOutput, Effect};
-use dagmar_state_types::payload::{Payload, StagedPart, encode_parameters};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart, encode_parameters};
 use dagmar_state_types::reply::Reply;
 use dagmar_types::graph::{self, EdgeKind, Function, Graph, NodeKind, SectionBuilder, Task};
 use dagmar_types::ids::{
@@ -228,11 +228,13 @@ impl Log {
             let bytes = chunk.to_vec();
             self.add(vec![Command::Stage {
                 namespace: Namespace::DEFAULT,
-                part,
-                digest,
-                offset,
-                total,
-                bytes,
+                chunk: StagedChunk {
+                    part,
+                    digest,
+                    offset,
+                    total,
+                    bytes,
+                },
             }])?;
         }
 

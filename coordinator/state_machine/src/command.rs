@@ -14,7 +14,7 @@ use dagmar_scheduler::command::{
 };
 use dagmar_scheduler::namespaces::NamespaceChange;
 use dagmar_scheduler::query::{PendingApproval, WaitVerdict};
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_state_types::ruleset::Ruleset;
 use dagmar_types::encoding::encode;
 use dagmar_types::ids::{
@@ -57,14 +57,10 @@ pub enum Command {
     LeaderUp(Box<Ruleset>),
     /// Another turn of the agenda, with no change of its own.
     Continue,
-    /// A chunk of a payload too large for one entry; `digest` is that of the whole payload.
+    /// A chunk of a payload too large for one entry.
     Stage {
         namespace: Namespace,
-        part: StagedPart,
-        digest: Digest,
-        offset: u64,
-        total: u64,
-        bytes: Vec<u8>,
+        chunk: StagedChunk,
     },
     Submit(SubmitRun),
     Import(Box<ImportRun>),
@@ -339,7 +335,7 @@ impl Command {
                 Command::SetPool { name, .. } | Command::ObservePool(ObservedPool { name, .. }) => {
                     name.len()
                 }
-                Command::Stage { bytes, .. } => bytes.len(),
+                Command::Stage { chunk, .. } => chunk.bytes.len(),
                 Command::StepRequests { requests, .. } => requests.bytes(),
                 Command::Submit(submit) => submit.estimated_size(),
                 Command::Import(import) => {

@@ -20,6 +20,16 @@ pub enum Payload {
     Staged(Digest),
 }
 
+/// The bytes at `offset` of a payload. `digest` and `total` describe the whole payload.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct StagedChunk {
+    pub part: StagedPart,
+    pub digest: Digest,
+    pub offset: u64,
+    pub total: u64,
+    pub bytes: Vec<u8>,
+}
+
 /// The parts of a submission that can be staged ahead of it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum StagedPart {

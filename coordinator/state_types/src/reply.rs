@@ -83,6 +83,12 @@ pub enum Refusal {
     Maintenance,
 }
 
+impl From<PipelineRefusal> for Refusal {
+    fn from(refusal: PipelineRefusal) -> Self {
+        Refusal::Pipeline(refusal)
+    }
+}
+
 impl From<LimitExceeded> for Refusal {
     fn from(exceeded: LimitExceeded) -> Self {
         Refusal::Limit(exceeded)

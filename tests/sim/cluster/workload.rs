@@ -6,7 +6,7 @@ use dagmar_run_log::{NodeStatus, RunLogEntry};
 use dagmar_scheduler::command::{RetryStep, SubmitRun};
 use dagmar_scheduler::query::RunView;
 use dagmar_state_machine::command::Command;
-use dagmar_state_types::payload::{Payload, StagedPart, encode_parameters};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart, encode_parameters};
 use dagmar_types::graph::PathComponent;
 use dagmar_types::ids::{Digest, RequestId, RunId};
 use dagmar_types::namespace::Namespace;
@@ -148,11 +148,13 @@ fn stage_commands(bytes: &[u8], chunk_count: usize) -> Vec<Command> {
         let part = StagedPart::Graph;
         Command::Stage {
             namespace: Namespace::DEFAULT,
-            part,
-            digest,
-            offset,
-            total,
-            bytes,
+            chunk: StagedChunk {
+                part,
+                digest,
+                offset,
+                total,
+                bytes,
+            },
         }
     };
     chunks.map(stage).collect()

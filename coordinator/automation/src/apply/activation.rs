@@ -29,7 +29,8 @@ impl AutomationTurn<'_> {
         namespace: &Namespace,
         name: &Arc<str>,
         activation: Activation,
-    ) -> Result<Reply, PipelineRefusal> {
+    ) -> Result<Reply, Refusal> {
+        self.check_activations(namespace, &SortedMap::from([(&**name, &activation)]))?;
         self.deployments[namespace].check_activation(name, &activation)?;
         let is_deploy = matches!(activation.version, NewVersion::Deployed(_));
         if let NewVersion::RolledBack { number } = &activation.version {
@@ -54,14 +55,11 @@ impl AutomationTurn<'_> {
         entry: EntryContext,
         namespace: &Namespace,
         change: ReleaseChange,
-    ) -> Reply {
-        if let Err(refusal) = self.deployments[namespace].check_release(&change) {
-            return Reply::Refused(Refusal::Pipeline(refusal));
-        }
-        if let Err(exceeded) = self.check_activations(namespace, &change.activations()) {
-            return Reply::Refused(exceeded.into());
-        }
-        Reply::Created(self.apply_release(entry, namespace, change).into())
+    ) -> Result<Reply, Refusal> {
+        self.deployments[namespace].check_release(&change)?;
+        self.check_activations(namespace, &change.activations())?;
+        let number = self.apply_release(entry, namespace, change);
+        Ok(Reply::Created(number.into()))
     }
 
     fn apply_release(

@@ -48,7 +48,7 @@ impl AutomationTurn<'_> {
         {
             pipeline
                 .check_not_replaced(run, context)
-                .map_err(|refused| Refusal::Pipeline(PipelineRefusal::Replaced(refused)))?;
+                .map_err(PipelineRefusal::Replaced)?;
         }
         Ok(())
     }
@@ -72,7 +72,7 @@ impl AutomationTurn<'_> {
         {
             pipeline
                 .check_may_run(&deployment.pipeline, &context.executed_versions(), retried)
-                .map_err(|refused| Refusal::Pipeline(PipelineRefusal::RolledBack(refused)))?;
+                .map_err(PipelineRefusal::RolledBack)?;
         }
         Ok(())
     }

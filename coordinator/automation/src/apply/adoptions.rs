@@ -3,7 +3,7 @@
 use dagmar_interpreter::state::budget::Threshold;
 use dagmar_state_types::effect::EntryContext;
 use dagmar_state_types::exceeded::LimitExceeded;
-use dagmar_state_types::reply::{PipelineRefusal, Reply};
+use dagmar_state_types::reply::{PipelineRefusal, Refusal, Reply};
 use dagmar_types::namespace::Namespace;
 
 use super::AutomationTurn;
@@ -16,7 +16,7 @@ impl AutomationTurn<'_> {
         namespace: &Namespace,
         name: &str,
         change: AdoptionChange,
-    ) -> Result<Reply, PipelineRefusal> {
+    ) -> Result<Reply, Refusal> {
         let stamp = self.deployments[namespace].next_stamp();
         let pipeline = self.deployments[namespace]
             .get(name)
@@ -26,7 +26,7 @@ impl AutomationTurn<'_> {
         if pipeline.reset > change.seen
             || !replaced.all(|periods| pipeline.may_replace(periods, change.seen))
         {
-            return Err(PipelineRefusal::ConcurrentChange);
+            return Err(PipelineRefusal::ConcurrentChange.into());
         }
 
         let before = &pipeline.adoptions;
@@ -47,11 +47,9 @@ impl AutomationTurn<'_> {
             return Ok(Reply::Done);
         }
         if after.range_count() > self.runs.ruleset.adopted_ranges as usize {
-            return Err(PipelineRefusal::TooManyAdoptions);
+            return Err(PipelineRefusal::TooManyAdoptions.into());
         }
-        if let Err(exceeded) = self.check_room_for_adoptions(namespace, before, &after) {
-            return Ok(Reply::Refused(exceeded.into()));
-        }
+        self.check_room_for_adoptions(namespace, before, &after)?;
 
         self.deployments[namespace].change(name, |pipeline, _| {
             pipeline.set_adoptions(after);

@@ -23,17 +23,14 @@ impl AutomationTurn<'_> {
         entry: EntryContext,
         namespace: &Namespace,
         change: BackfillChange,
-    ) -> Reply {
-        let refused = |refusal| Reply::Refused(Refusal::Pipeline(refusal));
-        match change {
-            BackfillChange::Create { plan, .. } => self
-                .create_backfill(entry, namespace, *plan)
-                .unwrap_or_else(refused),
-            BackfillChange::SetState { id, state } => self
-                .set_backfill_state(namespace, id, state)
-                .unwrap_or_else(refused),
+    ) -> Result<Reply, Refusal> {
+        Ok(match change {
+            BackfillChange::Create { plan, .. } => self.create_backfill(entry, namespace, *plan)?,
+            BackfillChange::SetState { id, state } => {
+                self.set_backfill_state(namespace, id, state)?
+            }
             BackfillChange::Close { id, targets } => self.close_targets(namespace, id, targets),
-        }
+        })
     }
 
     fn create_backfill(

@@ -26,8 +26,7 @@ impl AutomationTurn<'_> {
         entry: EntryContext,
         namespace: &Namespace,
         change: DeliveryChange,
-    ) -> Reply {
+    ) {
         self.deliveries[namespace].apply(change, entry.wall, self.runs.ruleset.listed_deliveries);
-        Reply::Done
     }
 }

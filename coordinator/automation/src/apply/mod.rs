@@ -32,7 +32,7 @@ use dagmar_scheduler::control::{RunCommand, RunControl};
 use dagmar_scheduler::event::SchedulerEvent;
 use dagmar_state_types::effect::{ApplyOutput, EntryContext};
 use dagmar_state_types::per_namespace::{PerNamespace, TrackedPerNamespace};
-use dagmar_state_types::reply::Reply;
+use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_types::ids::RunNo;
 
 use crate::alerts::Alerts;
@@ -62,7 +62,11 @@ impl Automation {
 }
 
 impl AutomationTurn<'_> {
-    pub fn apply(&mut self, entry: EntryContext, command: AutomationCommand) -> Reply {
+    pub fn apply(
+        &mut self,
+        entry: EntryContext,
+        command: AutomationCommand,
+    ) -> Result<Reply, Refusal> {
         match command {
             AutomationCommand::Pipeline {
                 namespace,
@@ -76,14 +80,15 @@ impl AutomationTurn<'_> {
                 self.on_backfill_change(entry, &namespace, change)
             }
             AutomationCommand::Results { namespace, change } => {
-                self.on_registry_change(&namespace, *change)
+                Ok(self.on_registry_change(&namespace, *change))
             }
             AutomationCommand::Delivery { namespace, change } => {
-                self.on_delivery_change(entry, &namespace, *change)
+                self.on_delivery_change(entry, &namespace, *change);
+                Ok(Reply::Done)
             }
             AutomationCommand::AlertDone { number } => {
                 self.alerts.remove(number);
-                Reply::Done
+                Ok(Reply::Done)
             }
         }
     }

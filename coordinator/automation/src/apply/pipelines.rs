@@ -21,37 +21,18 @@ impl AutomationTurn<'_> {
         namespace: &Namespace,
         name: &Arc<str>,
         change: PipelineChange,
-    ) -> Reply {
-        if let PipelineChange::Activate(activation) = &change
-            && let Err(exceeded) =
-                self.check_activations(namespace, &SortedMap::from([(&**name, activation)]))
-        {
-            return Reply::Refused(exceeded.into());
-        }
-        let reply = self.change_pipeline(entry, namespace, name, change);
-        reply.unwrap_or_else(|refusal| Reply::Refused(Refusal::Pipeline(refusal)))
-    }
-
-    fn change_pipeline(
-        &mut self,
-        entry: EntryContext,
-        namespace: &Namespace,
-        name: &Arc<str>,
-        change: PipelineChange,
-    ) -> Result<Reply, PipelineRefusal> {
+    ) -> Result<Reply, Refusal> {
         match change {
             PipelineChange::Activate(activation) => {
                 self.activate(entry, namespace, name, activation)
             }
             PipelineChange::Tick(tick) => Ok(self.on_tick(entry, namespace, name, tick)),
-            PipelineChange::Objects(batch) => {
-                Ok(self.on_object_batch(entry, namespace, name, batch))
-            }
+            PipelineChange::Objects(batch) => self.on_object_batch(entry, namespace, name, batch),
             PipelineChange::Observe(observation) => {
                 Ok(self.on_observation(entry, namespace, name, observation))
             }
             PipelineChange::AdoptVersion { version, by } => {
-                self.adopt_version(namespace, name, version, &by)
+                Ok(self.adopt_version(namespace, name, version, &by)?)
             }
             PipelineChange::Adopt(change) => self.on_adoption(entry, namespace, name, change),
             PipelineChange::RemoveRuns(builds) => {
@@ -68,27 +49,17 @@ impl AutomationTurn<'_> {
                         .check_may_resume(name)
                         .map_err(PipelineRefusal::RolledBack)?;
                 }
-                self.update_pipeline(namespace, name, |pipeline, _| {
-                    pipeline.on_pause_request(by, entry.wall);
-                })
+                self.deployments[namespace]
+                    .change(name, |pipeline, _| {
+                        pipeline.on_pause_request(by, entry.wall)
+                    })
+                    .ok_or(PipelineRefusal::NotFound)?;
+                Ok(Reply::Done)
             }
             PipelineChange::PlanInputs { run, plan } => {
                 Ok(self.on_input_plan(namespace, name, run, plan))
             }
         }
-    }
-
-    /// Applies a change that is refused only if the pipeline does not exist.
-    fn update_pipeline(
-        &mut self,
-        namespace: &Namespace,
-        name: &str,
-        update: impl FnOnce(&mut DeployedPipeline, &mut u64),
-    ) -> Result<Reply, PipelineRefusal> {
-        self.deployments[namespace]
-            .change(name, update)
-            .ok_or(PipelineRefusal::NotFound)?;
-        Ok(Reply::Done)
     }
 
     fn on_object_batch(
@@ -97,31 +68,25 @@ impl AutomationTurn<'_> {
         namespace: &Namespace,
         name: &str,
         batch: ObjectBatch,
-    ) -> Reply {
+    ) -> Result<Reply, Refusal> {
         let added_rows = self.deployments[namespace]
             .get(name)
             .map_or(0, |pipeline| pipeline.rows_added_by(&batch));
         // The objects stay unknown, so the leader reports them again after each poll.
-        if let Err(exceeded) = self.check_room_for_rows(namespace, added_rows) {
-            return Reply::Refused(exceeded.into());
-        }
+        self.check_room_for_rows(namespace, added_rows)?;
 
         let room = self.deployments[namespace].trigger_room(name, &self.runs.ruleset);
         let is_applied = self.deployments[namespace].change(name, |pipeline, last_ticket| {
             pipeline.on_objects(batch, last_ticket, room, entry.wall)
         });
         if is_applied == Some(true) {
-            Reply::Done
+            Ok(Reply::Done)
         } else {
-            Reply::Dropped
+            Ok(Reply::Dropped)
         }
     }
 
-    fn remove_pipeline(
-        &mut self,
-        namespace: &Namespace,
-        name: &str,
-    ) -> Result<Reply, PipelineRefusal> {
+    fn remove_pipeline(&mut self, namespace: &Namespace, name: &str) -> Result<Reply, Refusal> {
         let registry = &mut self.results[namespace];
         self.deployments[namespace].preserve_staleness_from(name, RecordLoss::Removal, registry);
         self.deployments[namespace]

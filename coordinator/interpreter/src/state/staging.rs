@@ -6,7 +6,7 @@
 
 use std::sync::Arc;
 
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{DecodeError, GraphAssembler};
 use dagmar_types::ids::Digest;
@@ -47,15 +47,6 @@ pub enum StagingPhase {
     Invalid {
         reason: String,
     },
-}
-
-/// The bytes at `offset` of a payload. `digest` and `total` describe the whole payload.
-pub struct StagedChunk {
-    pub digest: Digest,
-    pub part: StagedPart,
-    pub offset: u64,
-    pub total: u64,
-    pub bytes: Vec<u8>,
 }
 
 /// Why a chunk was rejected.

@@ -140,7 +140,7 @@ impl<T> QueuedBatch<T> {
 
 #[cfg(test)]
 mod tests {
-    use dagmar_state_types::payload::StagedPart;
+    use dagmar_state_types::payload::{StagedChunk, StagedPart};
     use dagmar_types::ids::Digest;
     use dagmar_types::limits::STAGE_CHUNK_BYTES;
     use dagmar_types::namespace::Namespace;
@@ -151,11 +151,13 @@ mod tests {
         let bytes = vec![0; STAGE_CHUNK_BYTES];
         Command::Stage {
             namespace: Namespace::DEFAULT,
-            part: StagedPart::Graph,
-            digest: Digest::of(b""),
-            offset,
-            total: 1 << 20,
-            bytes,
+            chunk: StagedChunk {
+                part: StagedPart::Graph,
+                digest: Digest::of(b""),
+                offset,
+                total: 1 << 20,
+                bytes,
+            },
         }
     }
 

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
 use dagmar_state_machine::{State, stored};
 use dagmar_state_types::effect::ApplyOutput;
-use dagmar_state_types::payload::StagedPart;
+use dagmar_state_types::payload::{StagedChunk, StagedPart};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::ids::{ClusterId, Digest, LogIndex, ReplicaId, RequestId, RunId, Term};
@@ -69,11 +69,13 @@ fn chunk(number: u64) -> Command {
     let total = bytes.len() as u64;
     Command::Stage {
         namespace: Namespace::DEFAULT,
-        part: StagedPart::Graph,
-        digest,
-        offset: 0,
-        total,
-        bytes,
+        chunk: StagedChunk {
+            part: StagedPart::Graph,
+            digest,
+            offset: 0,
+            total,
+            bytes,
+        },
     }
 }
 

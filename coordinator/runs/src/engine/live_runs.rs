@@ -36,7 +36,7 @@ use dagmar_run_log::watch::{RunProgress, select_steps};
 use dagmar_scheduler::query::RunView;
 use dagmar_state_machine::State;
 use dagmar_state_machine::command::Command;
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_types::error::Error;
 use dagmar_types::footprint;
@@ -182,11 +182,13 @@ pub(crate) fn stage(
     let chunks = bytes.chunks(STAGE_CHUNK_BYTES).zip(0_u64..);
     let commands = chunks.map(|(chunk, index)| Command::Stage {
         namespace: handle.namespace().clone(),
-        part,
-        digest,
-        offset: index * STAGE_CHUNK_BYTES as u64,
-        total,
-        bytes: chunk.to_vec(),
+        chunk: StagedChunk {
+            part,
+            digest,
+            offset: index * STAGE_CHUNK_BYTES as u64,
+            total,
+            bytes: chunk.to_vec(),
+        },
     });
 
     for reply in handle.cluster().propose_all(commands.collect())? {

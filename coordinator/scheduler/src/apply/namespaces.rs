@@ -63,18 +63,15 @@ impl SchedulerState {
         name: String,
         size: Option<u32>,
         rate: Option<RateSetting>,
-    ) -> Reply {
+    ) -> Result<Reply, Refusal> {
         if !self.placer.has_pool(namespace, &name) {
             if size.is_none() {
-                return Reply::Refused(Refusal::NoSuchPool { name });
+                return Err(Refusal::NoSuchPool { name });
             }
-            let room = self.check_room(namespace, footprint::POOL, Threshold::RefuseAll);
-            if let Err(exceeded) = room {
-                return Reply::Refused(exceeded.into());
-            }
+            self.check_room(namespace, footprint::POOL, Threshold::RefuseAll)?;
         }
         self.placer.set_pool(namespace, name.clone(), size);
         self.placer.update_rate(namespace, &name, rate, entry.now);
-        Reply::Done
+        Ok(Reply::Done)
     }
 }

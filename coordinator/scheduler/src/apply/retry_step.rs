@@ -67,32 +67,25 @@ impl SchedulerState {
         }: &RetryStep,
         units: &mut u32,
         out: &mut ApplyOutput,
-    ) -> Reply {
-        let run_index = match self.live_run_index(namespace, run) {
-            Ok(run_index) => run_index,
-            Err(refusal) => return Reply::Refused(refusal),
-        };
+    ) -> Result<Reply, Refusal> {
+        let run_index = self.live_run_index(namespace, run)?;
 
         // The agenda may still hold consequences of the failure, such as skipping the steps
         // downstream. The restart can undo them only once they are all applied.
         if !self.runs.get(run_index).agenda.is_empty() {
-            return Reply::RetryLater;
+            return Ok(Reply::RetryLater);
         }
-        let (target, plan) = match self.plan_restart(run_index, path) {
-            Ok(planned) => planned,
-            Err(error) => {
-                return Reply::Refused(Refusal::StepNotRetryable {
-                    path: truncate_reason(path).to_owned(),
-                    reason: error.to_string(),
-                });
-            }
-        };
+        let planned = self.plan_restart(run_index, path);
+        let (target, plan) = planned.map_err(|error| Refusal::StepNotRetryable {
+            path: truncate_reason(path).to_owned(),
+            reason: error.to_string(),
+        })?;
 
         let mut turn = self.turn(run_index, entry, out);
         *units += turn.import_plan(plan);
         turn.restart(target, by.clone());
         self.enqueue_run(run_index);
-        Reply::Done
+        Ok(Reply::Done)
     }
 
     /// Finds the part of the run to restart, and the records to reuse in it.

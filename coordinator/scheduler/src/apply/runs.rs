@@ -13,11 +13,13 @@ use crate::run_table::RunLocation;
 use crate::state::SchedulerState;
 
 impl SchedulerState {
-    pub fn on_cancel(&mut self, namespace: &Namespace, run: &RunId, reason: &str) -> Reply {
-        let run_index = match self.live_run_index(namespace, run) {
-            Ok(run_index) => run_index,
-            Err(refusal) => return Reply::Refused(refusal),
-        };
+    pub fn on_cancel(
+        &mut self,
+        namespace: &Namespace,
+        run: &RunId,
+        reason: &str,
+    ) -> Result<Reply, Refusal> {
+        let run_index = self.live_run_index(namespace, run)?;
         let row = self.runs.get_mut(run_index);
         if row.stop.is_none() {
             let reason = truncate_reason(reason).into();
@@ -26,7 +28,7 @@ impl SchedulerState {
             self.touch(run_index);
             self.enqueue_run(run_index);
         }
-        Reply::Done
+        Ok(Reply::Done)
     }
 
     /// Pauses a run in the name of the user `by`, or resumes it if `by` is `None`.
@@ -36,18 +38,15 @@ impl SchedulerState {
         run: &RunId,
         by: Option<String>,
         out: &mut ApplyOutput,
-    ) -> Reply {
-        let run_index = match self.live_run_index(namespace, run) {
-            Ok(run_index) => run_index,
-            Err(refusal) => return Reply::Refused(refusal),
-        };
+    ) -> Result<Reply, Refusal> {
+        let run_index = self.live_run_index(namespace, run)?;
         if by.is_some() {
             self.recall_from_processes_of(run_index, out);
         }
         self.runs.get_mut(run_index).on_pause_request(by);
         self.request_children(run_index, out);
         self.touch(run_index);
-        Reply::Done
+        Ok(Reply::Done)
     }
 
     pub(super) fn live_run_index(

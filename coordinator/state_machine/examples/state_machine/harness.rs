@@ -6,7 +6,7 @@ use dagmar_scheduler::command::{SubmitRun, WorkerHello};
 use dagmar_state_machine::State;
 use dagmar_state_machine::command::{Command, CommandBatch, LogPosition};
 use dagmar_state_types::effect::{ApplyOutput, Effect};
-use dagmar_state_types::payload::{Payload, StagedPart, encode_parameters};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart, encode_parameters};
 use dagmar_types::graph::{self, Graph};
 use dagmar_types::ids::{
     Digest, Fence, Incarnation, LogIndex, RequestId, RunId, Session, Term, WorkerId,
@@ -107,11 +107,13 @@ impl Bench {
             let bytes = chunk.to_vec();
             self.apply(vec![Command::Stage {
                 namespace: Namespace::DEFAULT,
-                part,
-                digest,
-                offset,
-                total,
-                bytes,
+                chunk: StagedChunk {
+                    part,
+                    digest,
+                    offset,
+                    total,
+                    bytes,
+                },
             }]);
         }
 

@@ -6,7 +6,6 @@
 mod members;
 mod submit;
 
-use dagmar_interpreter::state::staging::StagedChunk;
 use dagmar_scheduler::DecidedNode;
 use dagmar_scheduler::namespaces::NamespaceChange;
 use dagmar_state_types::effect::{ApplyOutput, EntryContext};
@@ -76,11 +75,14 @@ impl State {
             return Reply::Refused(refusal);
         }
 
-        match command.request() {
-            Some(request) => self.deduplicated(entry, request, |state| {
-                state.route(entry, command, units, out)
-            }),
-            None => self.route(entry, command, units, out),
+        let request = command.request();
+        let operation = |state: &mut Self| {
+            let reply = state.route(entry, command, units, out);
+            reply.unwrap_or_else(Reply::Refused)
+        };
+        match request {
+            Some(request) => self.deduplicated(entry, request, operation),
+            None => operation(self),
         }
     }
 
@@ -107,9 +109,9 @@ impl State {
         command: Command,
         units: &mut u32,
         out: &mut ApplyOutput,
-    ) -> Reply {
+    ) -> Result<Reply, Refusal> {
         let scheduler = &mut self.scheduler;
-        match command {
+        Ok(match command {
             // The cluster.
             Command::LeaderUp(ruleset) => {
                 self.requests.on_new_rules();
@@ -124,58 +126,38 @@ impl State {
                 name,
                 size,
                 rate,
-            } => scheduler.on_set_pool(entry, &namespace, name, size, rate),
+            } => scheduler.on_set_pool(entry, &namespace, name, size, rate)?,
             Command::ObservePool(observed) => scheduler.on_pool_observed(observed, out),
             Command::ObserveOtherRuns(verdict) => {
                 scheduler.on_other_runs_observed(entry, verdict, out)
             }
 
             // Runs.
-            Command::Stage {
-                namespace,
-                part,
-                digest,
-                offset,
-                total,
-                bytes,
-            } => {
-                let chunk = StagedChunk {
-                    digest,
-                    part,
-                    offset,
-                    total,
-                    bytes,
-                };
-                scheduler.on_stage(&namespace, chunk)
+            Command::Stage { namespace, chunk } => scheduler.on_stage(&namespace, chunk),
+            Command::Submit(submit) => {
+                let submission = scheduler.decode_submission(submit)?;
+                self.on_submission(entry, submission, out)
             }
-            Command::Submit(submit) => match scheduler.decode_submission(submit) {
-                Ok(submission) => self.on_submission(entry, submission, out),
-                Err(refusal) => Reply::Refused(refusal),
-            },
-            Command::Import(import) => match scheduler.decode_import(*import) {
-                Ok(submission) => self.on_submission(entry, submission, out),
-                Err(refusal) => Reply::Refused(refusal),
-            },
+            Command::Import(import) => {
+                let submission = scheduler.decode_import(*import)?;
+                self.on_submission(entry, submission, out)
+            }
             Command::SupplyReferences { run, outcome } => {
-                self.on_supply_references(entry, run, outcome, out)
+                self.on_supply_references(entry, run, outcome, out)?
             }
             Command::Cancel {
                 namespace,
                 run,
                 reason,
                 ..
-            } => scheduler.on_cancel(&namespace, &run, &reason),
+            } => scheduler.on_cancel(&namespace, &run, &reason)?,
             Command::Pause {
                 namespace, run, by, ..
-            } => scheduler.on_pause(&namespace, &run, by, out),
+            } => scheduler.on_pause(&namespace, &run, by, out)?,
             Command::RetryStep(retry) => {
-                let allowed = self
-                    .automation_turn()
-                    .check_step_retry(&retry.namespace, &retry.run);
-                match allowed {
-                    Ok(()) => self.scheduler.on_retry_step(entry, &retry, units, out),
-                    Err(refusal) => Reply::Refused(refusal),
-                }
+                self.automation_turn()
+                    .check_step_retry(&retry.namespace, &retry.run)?;
+                self.scheduler.on_retry_step(entry, &retry, units, out)?
             }
             Command::Decided {
                 run,
@@ -238,7 +220,7 @@ impl State {
             }
             Command::Checkpointed { fence } => scheduler.on_checkpointed(fence),
 
-            Command::Automation(command) => self.automation_turn().apply(entry, command),
+            Command::Automation(command) => self.automation_turn().apply(entry, command)?,
 
             // Members and the audit log.
             Command::Member(change) => self.on_member_change(entry, *change, units, out),
@@ -260,7 +242,7 @@ impl State {
                 self.audit.remove_before(position);
                 Reply::Done
             }
-        }
+        })
     }
 
     fn on_namespace_change(&mut self, namespace: Namespace, change: NamespaceChange) -> Reply {

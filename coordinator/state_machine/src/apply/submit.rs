@@ -68,18 +68,16 @@ impl State {
         run: RunNo,
         outcome: Result<Payload, String>,
         out: &mut ApplyOutput,
-    ) -> Reply {
-        let supplied = match self.scheduler.take_references(run, outcome) {
-            Ok(Some(supplied)) => supplied,
-            Ok(None) => return Reply::Done,
-            Err(refusal) => return Reply::Refused(refusal),
+    ) -> Result<Reply, Refusal> {
+        let Some(supplied) = self.scheduler.take_references(run, outcome)? else {
+            return Ok(Reply::Done);
         };
         // A target was invalidated after the leader had read it. The leader's next try reports that.
         if self
             .automation_turn()
             .has_invalid_target(run, &supplied.resolved)
         {
-            return Reply::RetryLater;
+            return Ok(Reply::RetryLater);
         }
         let sources = supplied.resolved.context.inherited_sources.clone();
         let has_moved = self
@@ -87,6 +85,6 @@ impl State {
             .store_references(entry, supplied, KEPT_STEPS_OUTDATED, out);
         self.automation_turn()
             .on_references_stored(run, has_moved, &sources);
-        Reply::Done
+        Ok(Reply::Done)
     }
 }

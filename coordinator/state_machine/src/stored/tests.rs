@@ -15,7 +15,7 @@ use dagmar_run_log::{ApprovalDecision, RunStatus};
 use dagmar_scheduler::command::{HistoryLookup, ImportRun, RetryStep, SubmitRun, WorkerHello};
 use dagmar_scheduler::namespaces::{NamespaceChange, NamespaceSetting};
 use dagmar_state_types::fields;
-use dagmar_state_types::payload::{Payload, StagedPart, decode_parameters};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart, decode_parameters};
 use dagmar_state_types::reply::Reply;
 use dagmar_state_types::ruleset::Ruleset;
 use dagmar_state_types::stored::{Pack, Reader, RestoreError, StoredError, Writer};
@@ -436,11 +436,13 @@ fn run_commands() -> Vec<Command> {
     ] {
         commands.push(Command::Stage {
             namespace: Namespace::DEFAULT,
-            part,
-            digest,
-            offset: 1,
-            total: 300,
-            bytes: vec![0, 255],
+            chunk: StagedChunk {
+                part,
+                digest,
+                offset: 1,
+                total: 300,
+                bytes: vec![0, 255],
+            },
         });
     }
 
@@ -864,11 +866,13 @@ fn busy_harness() -> Harness {
     let digest = Digest([9; 32]);
     let stage = Command::Stage {
         namespace: Namespace::DEFAULT,
-        part,
-        digest,
-        offset: 0,
-        total: 9,
-        bytes: vec![1, 2],
+        chunk: StagedChunk {
+            part,
+            digest,
+            offset: 0,
+            total: 9,
+            bytes: vec![1, 2],
+        },
     };
     harness.apply(vec![
         Command::Archived {
@@ -1031,11 +1035,13 @@ fn corrupt_or_incomplete_data_is_refused() {
         let part = StagedPart::Parameters;
         let stage = Command::Stage {
             namespace: Namespace::DEFAULT,
-            part,
-            digest,
-            offset,
-            total: 3 << 20,
-            bytes,
+            chunk: StagedChunk {
+                part,
+                digest,
+                offset,
+                total: 3 << 20,
+                bytes,
+            },
         };
         let index = LogIndex(state.last_applied().0 + 1);
         let position = LogPosition {

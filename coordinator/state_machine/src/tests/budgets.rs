@@ -9,7 +9,7 @@ use dagmar_scheduler::command::{ImportRun, SubmitRun};
 use dagmar_scheduler::namespaces::NamespaceSetting;
 use dagmar_scheduler::query::WaitReason;
 use dagmar_state_types::exceeded::NamespaceLimit;
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_state_types::ruleset::Ruleset;
 use dagmar_types::graph::{self, Graph, PathSizeError};
@@ -384,11 +384,13 @@ fn stage(harness: &mut Harness, graph: &Graph) -> Reply {
     let bytes = graph::encode(graph);
     let stage = Command::Stage {
         namespace: Namespace::DEFAULT,
-        part: StagedPart::Graph,
-        digest: Digest::of(&bytes),
-        offset: 0,
-        total: bytes.len() as u64,
-        bytes,
+        chunk: StagedChunk {
+            part: StagedPart::Graph,
+            digest: Digest::of(&bytes),
+            offset: 0,
+            total: bytes.len() as u64,
+            bytes,
+        },
     };
     harness.apply(vec![stage]).remove(0)
 }

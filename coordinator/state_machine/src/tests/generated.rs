@@ -4,7 +4,7 @@ use dagmar_interpreter::query::DecisionKind;
 use dagmar_interpreter::rules::NodeDecision;
 use dagmar_interpreter::state::graph::{DecodedGraph, ExtendError, SharedGraph};
 use dagmar_run_log::{RunLogEntry, RunStatus};
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_state_types::reply::Reply;
 use dagmar_state_types::ruleset::Ruleset;
 use dagmar_types::graph::{CompositeMode, Graph, PathSizeError, SecretSource, SectionRole, encode};
@@ -151,11 +151,13 @@ fn awaiting_staged(section: &Graph) -> (Harness, Command, Command) {
     let total = bytes.len() as u64;
     let stage = Command::Stage {
         namespace: Namespace::DEFAULT,
-        part: StagedPart::Graph,
-        digest,
-        offset: 0,
-        total,
-        bytes,
+        chunk: StagedChunk {
+            part: StagedPart::Graph,
+            digest,
+            offset: 0,
+            total,
+            bytes,
+        },
     };
     let decision = NodeDecision::Section(Payload::Staged(digest));
     (

@@ -6,7 +6,7 @@ use dagmar_interpreter::state::budget::Threshold;
 use dagmar_interpreter::state::footprint;
 use dagmar_scheduler::command::SubmitRun;
 use dagmar_scheduler::namespaces::NamespaceChange;
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_state_types::reply::{NamespaceRefusal, PipelineRefusal, Refusal, Reply};
 use dagmar_types::context::{RunContext, RunDeployment};
 use dagmar_types::graph::{self, Graph, PipelineSettings, Wait};
@@ -171,15 +171,17 @@ fn staged_payloads_and_their_capacity_are_not_shared() {
     let total = bytes.len() as u64;
     let stage = |namespace: &Namespace, digest, total| Command::Stage {
         namespace: namespace.clone(),
-        part: if total == capacity {
-            StagedPart::List
-        } else {
-            StagedPart::Graph
+        chunk: StagedChunk {
+            part: if total == capacity {
+                StagedPart::List
+            } else {
+                StagedPart::Graph
+            },
+            digest,
+            offset: 0,
+            total,
+            bytes: bytes.clone(),
         },
-        digest,
-        offset: 0,
-        total,
-        bytes: bytes.clone(),
     };
 
     let commands = vec![

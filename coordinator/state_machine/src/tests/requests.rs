@@ -4,7 +4,7 @@ use dagmar_run_log::RunStatus;
 use dagmar_scheduler::command::{HistoryLookup, SubmitRun};
 use dagmar_scheduler::query::WaitReason;
 use dagmar_state_types::effect::Effect;
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_state_types::ruleset::Ruleset;
 use dagmar_types::collections::SortedSet;
@@ -95,11 +95,13 @@ fn a_large_graph_is_staged_in_chunks() {
         let total = bytes.len() as u64;
         let stage = Command::Stage {
             namespace: Namespace::DEFAULT,
-            part,
-            digest,
-            offset,
-            total,
-            bytes: chunk.to_vec(),
+            chunk: StagedChunk {
+                part,
+                digest,
+                offset,
+                total,
+                bytes: chunk.to_vec(),
+            },
         };
 
         // Every chunk is sent twice, as after a lost answer.
@@ -137,11 +139,13 @@ fn validation_of_a_staged_graph_ignores_cached_graphs() {
         let bytes = bytes.to_vec();
         harness.apply(vec![Command::Stage {
             namespace: Namespace::DEFAULT,
-            part,
-            digest,
-            offset: 0,
-            total,
-            bytes,
+            chunk: StagedChunk {
+                part,
+                digest,
+                offset: 0,
+                total,
+                bytes,
+            },
         }]);
         harness.settle();
         let mut submit = harness.submission("again", &built, &[]);
@@ -187,11 +191,13 @@ fn an_abandoned_upload_can_be_restarted() {
         let offset = from as u64;
         Command::Stage {
             namespace: Namespace::DEFAULT,
-            part,
-            digest,
-            offset,
-            total,
-            bytes: bytes[from..to].to_vec(),
+            chunk: StagedChunk {
+                part,
+                digest,
+                offset,
+                total,
+                bytes: bytes[from..to].to_vec(),
+            },
         }
     };
 

@@ -3,7 +3,7 @@
 use dagmar_run_log::{NodeStatus, RunStatus};
 use dagmar_scheduler::namespaces::NamespaceChange;
 use dagmar_state_types::effect::{ApplyOutput, Effect, RunEvent};
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_types::graph::{self, EdgeKind, Function, Graph, NodeKind, SectionBuilder, Task};
 use dagmar_types::ids::{
@@ -141,11 +141,13 @@ impl UncheckedHarness {
             let offset = position * STAGE_CHUNK_BYTES as u64;
             let stage = Command::Stage {
                 namespace: Namespace::DEFAULT,
-                part,
-                digest,
-                offset,
-                total,
-                bytes: chunk.to_vec(),
+                chunk: StagedChunk {
+                    part,
+                    digest,
+                    offset,
+                    total,
+                    bytes: chunk.to_vec(),
+                },
             };
             assert_eq!(self.apply(vec![stage]), [Reply::Done]);
         }

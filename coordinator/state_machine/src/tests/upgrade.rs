@@ -1,6 +1,6 @@
 //! Upgrades: a log is replayed with its own rule set, whichever build reads it.
 
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_state_types::ruleset::Ruleset;
 use dagmar_types::graph;
@@ -104,11 +104,13 @@ fn a_graph_with_a_new_key_needs_the_level_that_supports_it() {
                 let bytes = chunk.to_vec();
                 entries.push(vec![Command::Stage {
                     namespace: Namespace::DEFAULT,
-                    part,
-                    digest,
-                    offset,
-                    total,
-                    bytes,
+                    chunk: StagedChunk {
+                        part,
+                        digest,
+                        offset,
+                        total,
+                        bytes,
+                    },
                 }]);
             }
             submit.graph = Payload::Staged(digest);

@@ -13,7 +13,7 @@ use dagmar_run_log::delivery::DeliveryChange;
 use dagmar_run_log::retry::RetrySelection;
 use dagmar_scheduler::command::{ImportRun, RetryStep, SubmitRun};
 use dagmar_scheduler::namespaces::{NamespaceChange, NamespaceSetting};
-use dagmar_state_types::payload::{Payload, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
 use dagmar_types::context::RunContext;
 use dagmar_types::graph;
 use dagmar_types::ids::{ClusterId, Digest, Fence, LogIndex, RunId, WorkerId};
@@ -76,11 +76,13 @@ fn staged_submission(cluster: &mut Cluster) {
     let digest = Digest::of(&bytes);
     let stage = Command::Stage {
         namespace: DEFAULT,
-        part: StagedPart::Graph,
-        digest,
-        offset: 0,
-        total: bytes.len() as u64,
-        bytes,
+        chunk: StagedChunk {
+            part: StagedPart::Graph,
+            digest,
+            offset: 0,
+            total: bytes.len() as u64,
+            bytes,
+        },
     };
     cluster.measure_command("staging a graph", stage);
 
