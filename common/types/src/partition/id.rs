@@ -72,6 +72,19 @@ pub struct PartitionId {
     pub key: Option<PartitionKey>,
 }
 
+impl PartitionId {
+    /// The partitions of one key in these periods.
+    pub fn each(
+        numbers: RangeInclusive<PartitionNo>,
+        key: Option<PartitionKey>,
+    ) -> impl DoubleEndedIterator<Item = PartitionId> {
+        PartitionNo::each(numbers).map(move |number| PartitionId {
+            number,
+            key: key.clone(),
+        })
+    }
+}
+
 impl From<PartitionNo> for PartitionId {
     fn from(number: PartitionNo) -> Self {
         PartitionId { number, key: None }
@@ -96,11 +109,7 @@ impl PartitionRange {
     }
 
     pub fn ids(&self) -> impl DoubleEndedIterator<Item = PartitionId> + use<> {
-        let key = self.key.clone();
-        PartitionNo::each(self.numbers()).map(move |number| PartitionId {
-            number,
-            key: key.clone(),
-        })
+        PartitionId::each(self.numbers(), self.key.clone())
     }
 
     /// None if it has several partitions.

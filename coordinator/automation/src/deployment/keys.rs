@@ -115,10 +115,7 @@ impl DeployedPipeline {
         let mut recorded = SortedSet::from_iter(rows.map(|(id, _)| id));
         recorded.extend(self.adoptions.partitions_of_key(&key, earlier));
         let built = recorded.into_iter().filter(|id| self.has_partition(id));
-        let required = PartitionNo::each(first.max(start)..=last).map(move |number| PartitionId {
-            number,
-            key: key.clone(),
-        });
+        let required = PartitionId::each(first.max(start)..=last, key);
         built.chain(required)
     }
 

@@ -26,10 +26,7 @@ impl StampedRange {
     }
 
     pub fn partitions(self, key: &Option<PartitionKey>) -> impl Iterator<Item = PartitionId> {
-        PartitionNo::each(self.first..=self.last).map(move |number| PartitionId {
-            number,
-            key: key.clone(),
-        })
+        PartitionId::each(self.first..=self.last, key.clone())
     }
 }
 

@@ -124,11 +124,7 @@ impl Reconciler {
                     Some(range) if range.key == id.key && range.last.next() == id.number => {
                         range.last = id.number;
                     }
-                    _ => replaced.push(PartitionRange {
-                        key: id.key,
-                        first: id.number,
-                        last: id.number,
-                    }),
+                    _ => replaced.push(id.into()),
                 }
             }
         }

@@ -345,12 +345,8 @@ impl<'a> Planner<'a> {
             .dependant_periods(&rules.calendar, calendar, input.number);
         let keys = InputKeys::matching(rules.calendar.partitioning(), input.key.as_ref());
         for key in pipeline.keys_of(&keys) {
-            for number in PartitionNo::each(periods.clone()) {
+            for id in PartitionId::each(periods.clone(), key) {
                 self.count_dependency()?;
-                let id = PartitionId {
-                    number,
-                    key: key.clone(),
-                };
                 // If each day depends on the one before, the repair of an old day must not go on to
                 // build all the days from before the first deploy that nobody has asked for.
                 let is_own_history = upstream.name == *rules.name
@@ -369,7 +365,7 @@ impl<'a> Planner<'a> {
 
     /// Whether all conditions of a partition without a build will hold once the plan has run.
     fn can_get_first_build(&self, rules: &Rules<'_>, id: &PartitionId) -> Result<bool, Error> {
-        if rules.due(id.number) > rules.now || lacks_object(rules, id) {
+        if rules.due(id.number) > rules.now || rules.lacks_object(id) {
             return Ok(false);
         }
         let is_blocked = matches!(self.forecast(rules, id)?, Forecast::Blocked(_));
@@ -784,7 +780,7 @@ impl BackfillPreview {
                 Forecast::Stale(reason) => {
                     stale.insert(id, reason);
                 }
-                Forecast::Current if lacks_object(rules, &id) => {
+                Forecast::Current if rules.lacks_object(&id) => {
                     without_object.insert(id, "has none that Dagmar has seen".to_owned());
                 }
                 Forecast::Current => {}
@@ -833,12 +829,6 @@ fn warning(
     let count = format_count(reasons.len() as u64, "partition");
     let first = rules.name_input(rules.name, Some(id));
     Some(format!("{count} {problem}: {first} {reason}"))
-}
-
-fn lacks_object(rules: &Rules<'_>, id: &PartitionId) -> bool {
-    let row = rules.pipeline.partitions.get(id);
-    rules.pipeline.settings.triggers.objects.is_some()
-        && row.is_none_or(|row| row.objects.is_none())
 }
 
 fn incomplete_request_error() -> Error {

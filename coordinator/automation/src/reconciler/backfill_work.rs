@@ -431,9 +431,9 @@ fn outcome_without_run(
     if backfill.request.rebuilds_inputs && build.is_none_or(|build| build.is_removed) {
         return None;
     }
+    let is_forced = target.is_selected && backfill.request.filter == BackfillFilter::All;
     let Some(build) = build else {
         // Only an adopted partition is done without a build.
-        let is_forced = target.is_selected && backfill.request.filter == BackfillFilter::All;
         let is_done = rules.status(id).state == PartitionState::Done;
         return (is_done && !is_forced).then_some(TargetOutcome::Skipped);
     };
@@ -442,7 +442,6 @@ fn outcome_without_run(
     // Without a filter, the user wants the work to be done again. A retry may have kept the very
     // steps that they mean, and an older version may lack their fix. A child that has only repeated
     // older data would leave the other parents of the partition done.
-    let is_forced = target.is_selected && backfill.request.filter == BackfillFilter::All;
     let is_equivalent = is_new && build.generation == 0 && build.version == rules.pipeline.current;
     let is_repair = is_equivalent && build.revision > backfill.since;
     match rules.status(&target.partition).state {

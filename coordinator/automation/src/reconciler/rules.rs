@@ -209,6 +209,11 @@ impl<'a> Rules<'a> {
         }
     }
 
+    pub(super) fn lacks_object(&self, id: &PartitionId) -> bool {
+        self.pipeline.settings.triggers.objects.is_some()
+            && self.pipeline.partitions.objects(id).is_none()
+    }
+
     pub(super) fn end(&self, number: PartitionNo) -> WallTime {
         self.calendar.end_time(number).unwrap_or(END_OF_TIME)
     }
@@ -404,9 +409,7 @@ impl<'a> Rules<'a> {
 
         let last = self.last_condition(due, row, &inputs);
         let mut obstacles = inputs.obstacles;
-        if self.pipeline.settings.triggers.objects.is_some()
-            && row.is_none_or(|row| row.objects.is_none())
-        {
+        if self.lacks_object(id) {
             obstacles.push(Obstacle::Object);
         }
         if !is_due {
@@ -607,13 +610,8 @@ impl<'a> Rules<'a> {
         // must not run without its input, or as soon as a backfill has built the first hour of it.
         let own = calendar.overlapping(&self.calendar, id.number..=id.number);
         let own = input.first.max(*own.start())..=input.last.min(*own.end());
-        let key = key.clone();
-        let absent = PartitionNo::each(own)
-            .map(move |number| PartitionId {
-                number,
-                key: key.clone(),
-            })
-            .filter(move |input| !pipeline.has_partition(input));
+        let own = PartitionId::each(own, key.clone());
+        let absent = own.filter(move |input| !pipeline.has_partition(input));
         Box::new(existing.chain(absent))
     }
 }

@@ -56,10 +56,7 @@ impl SelectedKeys<'_> {
     ) -> Box<dyn Iterator<Item = PartitionId> + 's> {
         let is_listed = self.pipeline.key_start(key).is_some();
         if self.are_named && is_listed {
-            Box::new(PartitionNo::each(periods).map(move |number| PartitionId {
-                number,
-                key: key.clone(),
-            }))
+            Box::new(PartitionId::each(periods, key.clone()))
         } else {
             Box::new(self.pipeline.partitions_of_key(key.clone(), periods))
         }
