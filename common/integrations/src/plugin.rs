@@ -58,9 +58,9 @@ impl PluginOperation {
 /// One request to a plugin.
 #[derive(Clone, Debug)]
 pub struct PluginCall<'a> {
-    pub plugin: &'a Plugin,
-    pub operation: PluginOperation,
-    pub params: Json,
+    plugin: &'a Plugin,
+    operation: PluginOperation,
+    params: Json,
 }
 
 /// A failed call. Its message never quotes the response, which may hold secrets.
@@ -88,7 +88,15 @@ enum Failure {
     Reported(String),
 }
 
-impl PluginCall<'_> {
+impl<'a> PluginCall<'a> {
+    pub fn new(plugin: &'a Plugin, operation: PluginOperation, params: Json) -> Self {
+        PluginCall {
+            plugin,
+            operation,
+            params,
+        }
+    }
+
     /// The line that the plugin reads.
     pub fn request(&self) -> String {
         let operation = self.operation.specification();
@@ -170,11 +178,7 @@ mod tests {
 
     fn call(command: impl FnOnce(&str) -> Command) -> Result<Json, String> {
         let plugin = &r#"exec:test {"a": 1}"#.parse().unwrap();
-        let call = PluginCall {
-            plugin,
-            operation: PluginOperation::GetSecrets,
-            params: json!({}),
-        };
+        let call = PluginCall::new(plugin, PluginOperation::GetSecrets, json!({}));
         call.send(command).map_err(|error| error.to_string())
     }
 

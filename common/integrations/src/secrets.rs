@@ -100,11 +100,7 @@ fn from_plugin(
     command: impl Fn(&str) -> Command,
 ) -> Result<Vec<Fetched>, FetchError> {
     let params = json!({ "names": names });
-    let call = PluginCall {
-        plugin,
-        operation: PluginOperation::GetSecrets,
-        params,
-    };
+    let call = PluginCall::new(plugin, PluginOperation::GetSecrets, params);
     let result = call.send(command)?;
 
     let invalid = || call.invalid_result("an object of strings in `result.secrets`");

@@ -84,11 +84,7 @@ impl RunSink for Notifier {
     fn notify(&self, event: &Json) -> Result<(), Error> {
         let sent = match self {
             Notifier::Plugin(plugin) => {
-                let call = PluginCall {
-                    plugin,
-                    operation: PluginOperation::Notify,
-                    params: event.clone(),
-                };
+                let call = PluginCall::new(plugin, PluginOperation::Notify, event.clone());
                 call.send(subprocess::command)
                     .map(drop)
                     .map_err(|error| error.to_string())

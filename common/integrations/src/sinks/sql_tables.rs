@@ -28,7 +28,8 @@ use crate::sql::{self, Database, Row, RowSink, SqlError, SqlTransaction, Table};
 const ATTEMPT_KEY: &str = "COALESCE(CAST(attempt AS TEXT) || ' ' || step, '')";
 const KEYS_PER_STATEMENT: usize = 5_000;
 
-/// The tables that docs/reference/sinks.md describes. The last column of each is `run_uid`.
+/// The tables that docs/reference/sinks.md describes. Each has `run` as its first column, and
+/// `run_uid` as its last.
 const TABLES: [Table; 6] = [
     Table {
         name: "runs",
@@ -140,6 +141,7 @@ fn replace_rows(transaction: &dyn SqlTransaction, run: &EndedRun<'_>) -> Result<
         }
         transaction.insert(table, &|emit| {
             emit_rows(run, table.name, &metrics, &mut |mut row| {
+                row.insert(0, text(id));
                 row.push(Some(uid.clone()));
                 emit(row)
             })
@@ -253,7 +255,6 @@ fn emit_rows(
 fn emit_step_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
     run.for_each_node(|node| {
         let row = vec![
-            text(run.record.run_id.as_str()),
             text(&format_step_path(&node.path)),
             text(display::node_status(node.status)),
             text(&node.reason),
@@ -268,7 +269,6 @@ fn emit_attempt_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error>
         let step = format_step_path(&node.path);
         for attempt in &node.attempts {
             let row = vec![
-                text(run.record.run_id.as_str()),
                 text(&step),
                 Some(attempt.number.to_string()),
                 text(display::attempt_status(attempt.status)),
@@ -299,7 +299,6 @@ fn run_row(record: &RunRecord, pipeline: &str) -> Row {
         .map(|ended| seconds(ended.0 - record.submitted_at.0));
     let namespace = record.context.namespace().unwrap_or_default();
     vec![
-        text(record.run_id.as_str()),
         Some(record.generation.to_string()),
         text(pipeline),
         text(&record.tag),
@@ -326,14 +325,7 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), SqlE
         if !OutputKind::Parameter.matches(name) {
             continue;
         }
-        let run = record.run_id.as_str();
-        let name = &**name;
-        emit(vec![
-            text(run),
-            text(name),
-            find(start, name),
-            find(end, name),
-        ])?;
+        emit(vec![text(name), find(start, name), find(end, name)])?;
     }
     Ok(())
 }
@@ -355,7 +347,6 @@ fn emit_metric_rows(
             run.for_each_metric(&source, |value| {
                 let number = step_metrics::number(value.json).filter(|number| number.is_finite());
                 let row = vec![
-                    text(run.record.run_id.as_str()),
                     text(&step),
                     text(value.name),
                     Some(value.position().to_string()),
@@ -374,7 +365,6 @@ fn emit_metric_rows(
 }
 
 fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
-    let id = run.record.run_id.as_str();
     let lister = StoreLister::new(run);
     run.for_each_node(|node| {
         // A composite only re-exports the artifacts of its steps.
@@ -386,7 +376,6 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
             let hash = hash.to_string();
             let size = size.to_string();
             emit(vec![
-                text(id),
                 text(&step),
                 Some(path.to_owned()),
                 Some(hash),

@@ -24,12 +24,7 @@ impl RunSink for RunLogPlugin {
         run.write_run_log(file.as_file(), file.path())?;
         let mut params = identity_of(run)?;
         params["file"] = json!(file.path().to_string_lossy());
-        PluginCall {
-            plugin: &self.0,
-            operation: PluginOperation::PutRunLog,
-            params,
-        }
-        .send(subprocess::command)?;
+        PluginCall::new(&self.0, PluginOperation::PutRunLog, params).send(subprocess::command)?;
         Ok(())
     }
 }
@@ -61,12 +56,8 @@ impl RunSink for CatalogPlugin {
             params["artifacts"] = json!(artifacts);
             params["is_first"] = json!(batch.is_first);
             params["is_last"] = json!(batch.is_last);
-            PluginCall {
-                plugin: &self.0,
-                operation: PluginOperation::PutArtifacts,
-                params,
-            }
-            .send(subprocess::command)?;
+            PluginCall::new(&self.0, PluginOperation::PutArtifacts, params)
+                .send(subprocess::command)?;
             Ok(())
         })
     }

@@ -74,11 +74,7 @@ fn launch(arguments: &[String]) -> Result<Infallible, Box<dyn std::error::Error>
     params["command"] = with_variables(command, &Variables::for_command()).into();
     params["run_id"] = env::var("DAGMAR_RUN")?.into();
     params["step"] = env::var("DAGMAR_STEP")?.into();
-    let call = PluginCall {
-        plugin: &plugin,
-        operation: PluginOperation::PrepareCommand,
-        params,
-    };
+    let call = PluginCall::new(&plugin, PluginOperation::PrepareCommand, params);
 
     // The plugin stays in the step's process group, so that a cancellation reaches it too. It is
     // looked up in the worker's PATH, so that the step's PATH can neither hide nor replace it.

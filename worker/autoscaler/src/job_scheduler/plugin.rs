@@ -27,31 +27,18 @@ pub fn submit_call<'a>(
         "secrets": worker.secrets,
         "arguments": arguments,
     });
-    PluginCall {
-        plugin,
-        operation: PluginOperation::SubmitJob,
-        params,
-    }
+    PluginCall::new(plugin, PluginOperation::SubmitJob, params)
 }
 
 pub fn cancel(plugin: &Plugin, job: &str, arguments: &[String]) -> Result<(), Error> {
     let params = json!({ "name": job, "arguments": arguments });
-    PluginCall {
-        plugin,
-        operation: PluginOperation::CancelJob,
-        params,
-    }
-    .send(subprocess::command)?;
+    PluginCall::new(plugin, PluginOperation::CancelJob, params).send(subprocess::command)?;
     Ok(())
 }
 
 pub fn list(plugin: &Plugin, group: &str, arguments: &[String]) -> Result<ActiveJobs, Error> {
     let params = json!({ "pool": group, "arguments": arguments });
-    let call = PluginCall {
-        plugin,
-        operation: PluginOperation::ListJobs,
-        params,
-    };
+    let call = PluginCall::new(plugin, PluginOperation::ListJobs, params);
     let names = strings(&call.send(subprocess::command)?["jobs"])
         .ok_or_else(|| call.invalid_result("a list of strings in `result.jobs`"))?;
     Ok(names.into_iter().map(|name| (name, None)).collect())
