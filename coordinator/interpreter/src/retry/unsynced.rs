@@ -30,9 +30,9 @@ pub struct UnsyncedResults {
 
 /// The results that a run still has when it restarts after the power failure.
 pub struct KeptResults {
-    pub steps: ImportedSteps,
+    pub(crate) steps: ImportedSteps,
     /// The paths of the approvals and other waits among them that have failed.
-    pub failed_waits: Vec<Arc<str>>,
+    pub(crate) failed_waits: Vec<Arc<str>>,
 }
 
 /// A task or a wait. Stubs and composites have no results of their own.

@@ -22,6 +22,7 @@ use super::node::NONE;
 use super::ready_queues::ReadyQueues;
 use super::run::{AgendaItem, RunQuotaStatus, RunRow, StopReason, StoredContext};
 use super::timer::{TimerEvent, Timers};
+use crate::retry::KeptResults;
 
 impl RunRow {
     /// A run that is submitted in `entry`. Call [`Self::with_inputs`] next.
@@ -125,12 +126,7 @@ impl RunRow {
     }
 
     /// The same run before its first step, with the results that it keeps.
-    pub fn restarted(
-        &self,
-        kept: ImportedSteps,
-        failed_waits: Vec<Arc<str>>,
-        entry: EntryContext,
-    ) -> RunRow {
+    pub fn restarted(&self, kept: KeptResults, entry: EntryContext) -> RunRow {
         let mut parameters = Vec::new();
         self.initial_scope.overlay.for_each(&mut |name, _, value| {
             parameters.push((name.clone(), value.clone()));
@@ -156,13 +152,13 @@ impl RunRow {
             quota_status: self.quota_status,
             is_queued: self.is_queued,
             is_touched: self.is_touched,
-            ..fresh.with_inputs(&parameters, self.generation, Some(kept))
+            ..fresh.with_inputs(&parameters, self.generation, Some(kept.steps))
         };
         let class_of_queue = |queue: &u32| self.queues[*queue as usize].class;
         run.add_queues(&Vec::from_iter(self.queue_of.iter().map(class_of_queue)));
 
         // Without these entries, an approval that was refused would be requested again.
-        for path in failed_waits {
+        for path in kept.failed_waits {
             run.wait_ends.insert(path, entry.wall);
         }
         run.footprint += footprint::ENTRY * run.wait_ends.len() as u64;

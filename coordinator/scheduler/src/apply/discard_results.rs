@@ -48,7 +48,7 @@ impl SchedulerState {
         let (row, usage) = self.runs.get_with_usage(run_index);
         let had_ended = !row.is_live();
         usage[&Namespace::DEFAULT].remove(row);
-        *row = row.restarted(kept.steps, kept.failed_waits, entry);
+        *row = row.restarted(kept, entry);
         usage[&Namespace::DEFAULT].add(row);
         self.add_to_classes(run_index);
 

@@ -60,11 +60,7 @@ impl<'a> NamespaceRunsView<'a> {
     pub fn find_run(self, run: &RunId) -> Option<RunView<'a>> {
         let NamespaceRunsView { state, namespace } = self;
         match state.runs.by_id[namespace].get(run)? {
-            RunLocation::Live(run_index) => Some(RunView {
-                state,
-                run: state.runs.get(*run_index),
-                running: None,
-            }),
+            RunLocation::Live(run_index) => Some(state.view_of(state.runs.get(*run_index))),
             RunLocation::Archived(_) => None,
         }
     }

@@ -113,10 +113,6 @@ impl<'a> NamespaceRunsView<'a> {
     }
 
     fn run_in(self, run_index: u32) -> RunView<'a> {
-        RunView {
-            state: self.state,
-            run: self.state.runs.get(run_index),
-            running: None,
-        }
+        self.state.view_of(self.state.runs.get(run_index))
     }
 }

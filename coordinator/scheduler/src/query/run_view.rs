@@ -35,26 +35,24 @@ pub struct RunView<'a> {
 
 impl SchedulerState {
     pub fn run(&self, run: RunNo) -> Option<RunView<'_>> {
-        let run = self.runs.get(self.runs.index_of(run)?);
-        Some(RunView {
+        Some(self.view_of(self.runs.get(self.runs.index_of(run)?)))
+    }
+
+    pub(super) fn view_of<'a>(&'a self, run: &'a RunRow) -> RunView<'a> {
+        RunView {
             state: self,
             run,
             running: None,
-        })
+        }
     }
 
     /// The runs of all namespaces, oldest first.
     pub fn runs(&self) -> impl DoubleEndedIterator<Item = RunView<'_>> {
-        self.runs.unarchived().map(|(_, run)| RunView {
-            state: self,
-            run,
-            running: None,
-        })
+        self.runs.unarchived().map(|(_, run)| self.view_of(run))
     }
 
     pub fn graph(&self, run: RunNo) -> Option<&Arc<Graph>> {
-        let run = self.runs.get(self.runs.index_of(run)?);
-        Some(&run.graph.graph)
+        Some(self.run(run)?.graph())
     }
 
     /// Those of the steps at some dot paths that neither precede nor follow a leased trial. All of
