@@ -80,22 +80,6 @@ pub fn compile(source_name: &str, text: &str) -> Compilation {
 
 /// Compiles the text of the file at `path` together with its nested pipelines. Warns about steps
 /// that can never run on a worker with this capacity.
-pub fn compile_file(
-    path: &str,
-    text: &str,
-    capacity: Option<LocalCapacity>,
-    configuration: Arc<Configuration>,
-) -> Compilation {
-    compile_file_with(
-        path,
-        text,
-        capacity,
-        configuration,
-        CacheDefaults::default(),
-        &SourceProject::default(),
-    )
-}
-
 fn compile_file_with(
     path: &str,
     text: &str,

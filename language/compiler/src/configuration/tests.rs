@@ -6,7 +6,8 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{CompositeMode, Function, Graph, LocalCapacity, TaskCommand};
 
 use super::{Configuration, read_configuration};
-use crate::{DiagnosticCode, compile_file};
+use crate::DiagnosticCode;
+use crate::tests::compile_file;
 
 fn read(files: &[&str]) -> Result<Configuration, Vec<String>> {
     let files: Vec<_> = files

@@ -7,7 +7,8 @@ use dagmar_types::time::Span;
 use dagmar_types::value::Value;
 
 use super::{graph, messages};
-use crate::{PipelineSource, compile_file, compile_section};
+use crate::tests::compile_file;
+use crate::{PipelineSource, compile_section};
 
 /// Such as `a:cache b:trace c:-`.
 fn modes(graph: &Graph) -> String {

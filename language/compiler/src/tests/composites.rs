@@ -7,9 +7,10 @@ use dagmar_types::graph::{CompositeMode, Function, Graph, StepArgument, TaskComm
 use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo};
 
 use super::{check, format_section, graph, messages};
+use crate::compile_into;
 use crate::diagnostic::Report;
 use crate::source::Source;
-use crate::{compile_file, compile_into};
+use crate::tests::compile_file;
 
 fn mode(graph: &Graph, composite: u32) -> &CompositeMode {
     &graph.composite(CompositeNo(composite)).mode

@@ -472,7 +472,7 @@ fn steps_too_large_for_the_known_worker_get_a_warning() {
     let text = "steps:\n  a: {command: x, resources: {cpus: 2.5}}\n  \
                 b: {command: x, resources: {cpus: 2}}\n";
     let found = |capacity| {
-        let compiled = crate::compile_file("p.yaml", text, capacity, Arc::default());
+        let compiled = super::compile_file("p.yaml", text, capacity, Arc::default());
         assert!(compiled.graph.is_some());
         compiled.diagnostics.render(false)
     };

@@ -18,9 +18,29 @@ mod settings;
 mod streams;
 mod waits;
 
-use dagmar_types::graph::{EdgeKind, Graph, NodeKind, Section};
+use std::sync::Arc;
 
-use crate::compile;
+use dagmar_types::graph::{CacheDefaults, EdgeKind, Graph, LocalCapacity, NodeKind, Section};
+
+use crate::{Compilation, Configuration, SourceProject, compile, compile_file_with};
+
+/// Compiles a file of a project without settings.
+pub(crate) fn compile_file(
+    path: &str,
+    text: &str,
+    capacity: Option<LocalCapacity>,
+    configuration: Arc<Configuration>,
+) -> Compilation {
+    let project = SourceProject::default();
+    compile_file_with(
+        path,
+        text,
+        capacity,
+        configuration,
+        CacheDefaults::default(),
+        &project,
+    )
+}
 
 /// Formats each diagnostic in one line: location, code, message, and help in parentheses.
 fn messages(text: &str) -> Vec<String> {

@@ -8,7 +8,8 @@ use serde_json::{Value as Json, json};
 
 use crate::export::{ExportRequest, testing};
 use crate::places::Unsupported;
-use crate::{compile_file, read_configuration};
+use crate::read_configuration;
+use crate::tests::compile_file;
 
 /// Compiles the steps of a pipeline, and returns its workflow.
 fn exported(steps: &str, options: &str) -> Json {
