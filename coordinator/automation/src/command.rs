@@ -5,7 +5,6 @@ use std::sync::Arc;
 use bincode::{Decode, Encode};
 use dagmar_results::RegistryChange;
 use dagmar_run_log::delivery::DeliveryChange;
-use dagmar_types::encoding;
 use dagmar_types::ids::{Digest, RequestId};
 use dagmar_types::namespace::Namespace;
 

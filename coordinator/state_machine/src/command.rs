@@ -14,7 +14,7 @@ use dagmar_scheduler::command::{
 };
 use dagmar_scheduler::namespaces::NamespaceChange;
 use dagmar_scheduler::query::{PendingApproval, WaitVerdict};
-use dagmar_state_types::payload::{Payload, StagedChunk, StagedPart};
+use dagmar_state_types::payload::{Payload, StagedChunk};
 use dagmar_state_types::ruleset::Ruleset;
 use dagmar_types::encoding::encode;
 use dagmar_types::ids::{

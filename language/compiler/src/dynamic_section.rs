@@ -7,16 +7,12 @@
 use std::sync::Arc;
 
 use dagmar_types::error::escape_invisible;
-use dagmar_types::graph::{
-    CacheDefaults, Graph, PassedVariables, ProjectDefaults, SectionDefaults, ValueDefaults,
-};
-use dagmar_types::plugin::Plugin;
+use dagmar_types::graph::{Graph, SectionDefaults};
 use dagmar_types::value::Value;
 
 use crate::compile_source;
 use crate::configuration::{Configuration, Executor};
 use crate::diagnostic::{Diagnostics, Report, Severity};
-use crate::source::Source;
 
 const SOURCE_NAME: &str = "the section";
 

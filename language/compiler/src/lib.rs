@@ -56,7 +56,6 @@ pub use pipeline::{CompiledPipeline, ConfigurationSource, PipelineSource};
 pub use project::SourceProject;
 pub use reference::explain;
 pub use schema::schema;
-use source::Source;
 pub use source::SourceLocation;
 pub use yaml::write as write_yaml;
 

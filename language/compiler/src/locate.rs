@@ -4,7 +4,7 @@
 //! and searched for a path such as `each.*.fit`.
 
 use crate::diagnostic::Report;
-use crate::source::{Source, SourceLocation, SourceSpan};
+use crate::source::{SourceLocation, SourceSpan};
 use crate::yaml::{self, View, Yaml};
 
 /// A part of a pipeline.

@@ -11,7 +11,7 @@ use dagmar_types::limits::PIPELINE_DEPTH_MAX;
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::file::read_file;
-use crate::source::{Source, Spanned};
+use crate::source::Spanned;
 
 /// The stack of files being compiled, outermost first.
 #[derive(Clone, Debug, Default)]

@@ -2,10 +2,9 @@
 //! step to the cache without any sign.
 
 use dagmar_compiler::CompiledPipeline;
-use dagmar_types::collections::SortedSet;
 use dagmar_types::context::ForcedSteps;
 use dagmar_types::error::{Code, Error, sanitize};
-use dagmar_types::graph::{self, Composite, CompositeMode, Graph, NodeKind};
+use dagmar_types::graph::{self, Composite};
 
 use crate::SubmissionBuilder;
 

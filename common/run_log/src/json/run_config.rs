@@ -8,9 +8,9 @@ use std::io;
 
 use dagmar_types::context::{RunContext, ServiceAddress, StoreConfig};
 use dagmar_types::graph::{
-    Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues,
-    DynamicSection, EdgeKind, FailureAllowance, Function, Graph, ItemSource, MapItems, NodeKind,
-    Return, Section, Shell, StepArgument, Task, TaskCommand, TaskEnvironment, TaskField,
+    Backoff, Branch, CompositeMode, Dimension, DimensionValues, DynamicSection, EdgeKind,
+    FailureAllowance, Function, Graph, ItemSource, MapItems, NodeKind, Return, Section, Shell,
+    StepArgument, Task, TaskCommand, TaskEnvironment, TaskField,
 };
 use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_types::parameter_kind::ParameterKind;

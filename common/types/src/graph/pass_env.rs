@@ -8,7 +8,7 @@ use std::ffi::OsString;
 use bincode::{Decode, Encode};
 use prost::Message;
 
-use super::decode_error::{DecodeError, malformed};
+use super::decode_error::DecodeError;
 use super::{CompositeMode, Graph, SecretSource, is_env_name, wire};
 use crate::collections::SortedMap;
 use crate::limits::{PASSED_BYTES_MAX, PASSED_VARIABLES_MAX};

@@ -5,7 +5,6 @@
 
 use dagmar_run_log::delivery::{DeliveryChange, OwedRun};
 use dagmar_state_types::effect::EntryContext;
-use dagmar_state_types::reply::Reply;
 use dagmar_types::ids::RunNo;
 use dagmar_types::namespace::Namespace;
 

@@ -8,11 +8,10 @@ use std::sync::Arc;
 
 use dagmar_state_types::effect::EntryContext;
 use dagmar_state_types::reply::{PipelineRefusal, Refusal, Reply};
-use dagmar_types::collections::SortedMap;
 use dagmar_types::namespace::Namespace;
 
 use super::AutomationTurn;
-use crate::deployment::{DeployedPipeline, ObjectBatch, PipelineChange, RecordLoss, ScheduleTick};
+use crate::deployment::{ObjectBatch, PipelineChange, RecordLoss, ScheduleTick};
 
 impl AutomationTurn<'_> {
     pub(super) fn on_pipeline_change(

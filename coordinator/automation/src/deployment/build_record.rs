@@ -18,9 +18,9 @@ use dagmar_types::context::{
 };
 use dagmar_types::graph::{Graph, OBJECT_PARAMETER, PipelineSettings};
 use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::parameter;
 use dagmar_types::partition::{PartitionId, PartitionKey, PartitionNo, PartitionRange};
 use dagmar_types::value::Value;
-use dagmar_types::{encoding, parameter};
 
 use super::build::{
     Build, ChildBuild, Input, InputFlaw, InputKeys, InputPartitions, InputPlan, Moment, Stamp,

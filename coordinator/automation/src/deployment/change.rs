@@ -8,9 +8,8 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 use dagmar_types::collections::SortedMap;
-use dagmar_types::encoding;
 use dagmar_types::graph::PipelineSettings;
-use dagmar_types::ids::{Digest, RequestId, RunNo};
+use dagmar_types::ids::{RequestId, RunNo};
 use dagmar_types::namespace::Namespace;
 use dagmar_types::partition::PartitionNo;
 use dagmar_types::time::WallTime;

@@ -14,7 +14,7 @@ use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::format_count;
 use dagmar_types::limits::{BACKFILL_DEPENDENCIES_MAX, BACKFILL_PARTITIONS_MAX};
-use dagmar_types::partition::{PartitionId, PartitionNo};
+use dagmar_types::partition::PartitionId;
 
 use super::backfill_work::{describe_blocked_input, describe_need, has_next_run};
 use super::partition_status::{MissingResult, Obstacle, PartitionState};

@@ -9,14 +9,13 @@
 use std::sync::Arc;
 
 use dagmar_run_log::{AttemptStatus, NodeStatus, display};
-use dagmar_types::ids::{NodeNo, SectionNo};
 use dagmar_types::lease::{CallFailure, CallOutcome, NamedValue};
 
 use super::records::{FrameLocation, StepInFrame};
 use crate::retry::MAY_HAVE_RUN;
 use crate::state::composite::{GroupRow, ItemRange};
 use crate::state::frame::FrameFlags;
-use crate::state::node::{EndReason, NodeSummary};
+use crate::state::node::EndReason;
 use crate::state::run::RunRow;
 
 impl RunRow {

@@ -6,13 +6,9 @@
 
 use dagmar_run_log::NodeStatus;
 use dagmar_types::collections::SortedSet;
-use dagmar_types::graph::{
-    CacheDefaults, CompositeMode, PassedVariables, ProjectDefaults, SecretSource, Section,
-    SectionDefaults, StepState, ValueDefaults,
-};
+use dagmar_types::graph::{CompositeMode, Section, SectionDefaults, StepState};
 use dagmar_types::ids::{NodeNo, RunId, RunNo};
 use dagmar_types::map_items::ItemsRequest;
-use dagmar_types::plugin::Plugin;
 use dagmar_types::scope::Scope;
 use dagmar_types::value::Value;
 

@@ -3,10 +3,10 @@
 //! To keep rows small, the state stores mostly just an `EndReason` and the node that caused it. The
 //! text, such as "upstream failed: load", is built here when a record is read.
 
-use dagmar_run_log::{ApprovalDecision, NodeStatus};
+use dagmar_run_log::NodeStatus;
 use dagmar_types::error::sanitize;
-use dagmar_types::graph::{BindError, Composite, CompositeMode, NodeKind, StepArgument};
-use dagmar_types::ids::{NodeNo, SectionNo};
+use dagmar_types::graph::{BindError, Composite, CompositeMode, StepArgument};
+use dagmar_types::ids::SectionNo;
 use dagmar_types::large_value;
 use dagmar_types::limits::LARGE_VALUE_BYTES;
 

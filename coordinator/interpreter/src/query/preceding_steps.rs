@@ -4,8 +4,7 @@
 //! step the path, the map item, the reason and the last lines of output.
 
 use dagmar_run_log::{NodeStatus, display};
-use dagmar_types::graph::{EdgeKind, NodeKind};
-use dagmar_types::ids::{NodeNo, SectionNo};
+use dagmar_types::ids::SectionNo;
 use dagmar_types::lease::{ExitReason, PrecedingResults};
 use dagmar_types::limits::FAILURES_REPORTED_MAX;
 use dagmar_types::value::Value;
@@ -13,7 +12,7 @@ use dagmar_types::value::Value;
 use super::records::{FrameLocation, StepInFrame};
 use crate::state::composite::GroupRow;
 use crate::state::frame::FrameFlags;
-use crate::state::node::{NONE, NodeFlags, NodeSummary};
+use crate::state::node::{NONE, NodeFlags};
 use crate::state::run::{RunRow, StopReason, StoredContext};
 
 /// Failed steps, found depth first.

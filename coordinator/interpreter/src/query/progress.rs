@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::records::FrameLocation;
 use super::running::RunningTrials;
-use crate::state::node::{EndReason, NodeSummary};
+use crate::state::node::EndReason;
 use crate::state::run::{RunQuotaStatus, RunRow};
 use crate::state::trial::TrialRow;
 

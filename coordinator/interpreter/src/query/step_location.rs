@@ -1,6 +1,5 @@
 //! Finds the rows of a step by its path.
 
-use dagmar_types::graph::NodeKind;
 use dagmar_types::ids::SectionNo;
 
 use super::FrameLocation;

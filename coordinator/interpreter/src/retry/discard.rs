@@ -8,7 +8,6 @@ use std::sync::Arc;
 
 use dagmar_run_log::archive_format::{ArchiveDecodeError, decode_entry};
 use dagmar_run_log::{NodeRecord, RunLogEntry, unfold};
-use dagmar_types::collections::SortedSet;
 use dagmar_types::graph::Graph;
 use dagmar_types::step_path::wildcard_path;
 

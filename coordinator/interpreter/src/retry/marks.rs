@@ -4,7 +4,6 @@
 //! them against the graph, and the retry then imports each adopted step as a success with those
 //! outputs.
 
-use std::fmt;
 use std::sync::Arc;
 
 use dagmar_run_log::retry::AdoptSteps;

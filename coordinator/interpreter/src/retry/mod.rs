@@ -23,7 +23,7 @@ use std::sync::Arc;
 pub use advice::Advice;
 use advice::Adviser;
 pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames, UsedValues};
-use dagmar_run_log::archive_format::{ArchiveDecodeError, decode_entry, encode_entry};
+use dagmar_run_log::archive_format::{ArchiveDecodeError, decode_entry};
 use dagmar_run_log::retry::{RetrySelection, TransferredSteps};
 use dagmar_run_log::{FrameRecord, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold};
 use dagmar_types::cache_status::CacheStatus;

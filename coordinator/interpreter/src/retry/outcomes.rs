@@ -10,7 +10,7 @@ use std::sync::Arc;
 use dagmar_run_log::{AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RunLogEntry};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::graph::Graph;
-use dagmar_types::ids::{Digest, SectionNo};
+use dagmar_types::ids::Digest;
 use dagmar_types::lease::CallKey;
 use dagmar_types::step_path::wildcard_path;
 

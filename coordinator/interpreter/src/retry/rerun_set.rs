@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use dagmar_run_log::RepeatedFrames;
 use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::graph::{EdgeKind, Graph};
+use dagmar_types::graph::Graph;
 use dagmar_types::step_path::wildcard_path;
 
 use super::changes::GraphChanges;

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use dagmar_state_types::cow_map::CowMap;
 use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::encoding::encode;
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::lease::{CallKey, CallOutcome};
 use dagmar_types::scope::ValueView;

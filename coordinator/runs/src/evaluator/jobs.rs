@@ -16,10 +16,7 @@ use dagmar_compiler::{
 use dagmar_storage::{BlobSource, StoredItems};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Code, Error, sanitize};
-use dagmar_types::graph::{
-    self, CacheDefaults, Graph, PassedVariables, ProjectDefaults, SecretSource, SectionDefaults,
-    StepState, ValueDefaults,
-};
+use dagmar_types::graph::{self, Graph, SectionDefaults, StepState};
 use dagmar_types::ids::Digest;
 use dagmar_types::large_value::{self, ReadText, ValueBudget};
 use dagmar_types::lease::truncate_reason;
@@ -29,7 +26,6 @@ use dagmar_types::limits::{
 };
 use dagmar_types::map_items::{ItemCatalog, ItemsError, ItemsRequest};
 use dagmar_types::parameter_kind::ParameterKind;
-use dagmar_types::plugin::Plugin;
 use dagmar_types::scope::{Rank, Scope};
 use dagmar_types::value::Value;
 use dagmar_types::{data, json_list};

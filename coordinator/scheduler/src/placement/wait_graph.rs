@@ -11,7 +11,6 @@ use std::fmt;
 
 use bincode::{Decode, Encode};
 use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::encoding::encode;
 use dagmar_types::graph::WHOLE_GPU;
 use dagmar_types::ids::Fence;
 use dagmar_types::pool::PoolId;

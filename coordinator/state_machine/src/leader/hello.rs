@@ -13,7 +13,7 @@ use dagmar_types::limits::{WORKER_FENCES_MAX, WORKER_STREAMS_MAX};
 use super::quorum::Urgency;
 use super::session::{Established, PendingHello, SessionPhase, WorkerSession};
 use super::state_view::{StateView, WorkerInfo};
-use super::{CloseReason, Leader, LeaderOutput};
+use super::{CloseReason, Leader};
 use crate::command::Command;
 
 impl Leader {

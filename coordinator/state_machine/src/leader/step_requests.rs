@@ -11,7 +11,7 @@ use dagmar_types::lease::{ProgressAnswer, ProgressQuery, StepRequests, ToWorker}
 use dagmar_types::limits::{STEP_REQUESTS_MESSAGE_BYTES_MAX, WORKER_FENCES_MAX};
 
 use super::session::WorkerSession;
-use super::{CloseReason, Leader, LeaderOutput, StateView};
+use super::{CloseReason, Leader, StateView};
 use crate::command::Command;
 
 impl Leader {

@@ -10,7 +10,6 @@ use bincode::{Decode, Encode};
 use dagmar_state_types::cow_map::CowMap;
 use dagmar_state_types::reply::MemberRefusal;
 use dagmar_types::collections::SortedSet;
-use dagmar_types::encoding::encode;
 use dagmar_types::ids::WorkerId;
 use dagmar_types::member::{Grants, MemberId, TokenId, WorkerBounds};
 use dagmar_types::namespace::{Namespace, NamespaceSet};

@@ -7,7 +7,6 @@ use std::borrow::Cow;
 use std::io;
 use std::sync::Arc;
 
-use dagmar_automation::Automation;
 use dagmar_automation::deployment::Templates;
 use dagmar_state_types::encoded;
 use dagmar_state_types::stored::{Pack, Reader, RestoreError, Writer};
@@ -16,7 +15,6 @@ use dagmar_types::namespace::Namespace;
 
 use crate::audit::AuditBacklog;
 use crate::members::MemberTable;
-use crate::requests::RequestTable;
 use crate::state::State;
 
 /// A frozen copy of the state. Pages that were not written since are shared with the live state.

@@ -4,8 +4,8 @@ use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::graph::{
     Backoff, Branch, Composite, CompositeMode, Condition, Dimension, DimensionValues, EdgeKind,
     ExecutionGuarantees, FailureAllowance, FinalizerKind, Function, Graph, ItemSource, MapItems,
-    NodeKind, Placement, ProcessReuse, PythonFunction, Resources, Return, SecretSource,
-    SectionBuilder, StepArgument, Task, TaskCommand, VerifyError, Wait,
+    NodeKind, Placement, ProcessReuse, PythonFunction, Resources, Return, SectionBuilder,
+    StepArgument, Task, TaskCommand, VerifyError, Wait,
 };
 use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_types::time::Span;

@@ -6,11 +6,9 @@
 
 use dagmar_types::collections::SortedSet;
 use dagmar_types::graph::Graph;
-use dagmar_types::ids::{NodeNo, SectionNo};
 
 use super::LocatedStep;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::source::SourceSpan;
 
 pub(super) fn check(graph: &Graph, steps: &[LocatedStep], report: &mut Report<'_>) {
     // After an error, steps and edges can be missing.

@@ -22,9 +22,8 @@ use std::collections::HashMap;
 use std::hash::BuildHasher;
 
 use dagmar_types::graph::{
-    Branch, Composite, CompositeMode, Condition, FinalizerKind, Graph, NodeKind, Parameter,
-    ProjectDefaults, Section, SectionBuilder, StepDescription, Task, ValueDefaults,
-    propagate_between_tasks,
+    Condition, FinalizerKind, Graph, NodeKind, Parameter, Section, SectionBuilder, StepDescription,
+    Task, propagate_between_tasks,
 };
 use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo, TaskNo, WaitNo};
 use references::StepReferences;

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::graph::{
     Composite, CompositeMode, DimensionValues, Function, Graph, ItemSource, MapItems, NodeKind,
-    PythonFunction, ReturnKind, Section, StepArgument, Task, TaskCommand, ValueConversion,
+    PythonFunction, ReturnKind, StepArgument, Task, TaskCommand, ValueConversion,
 };
 use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo, TaskNo};
 use dagmar_types::limits::PYTHON_VISIBLE_VALUES_MAX;

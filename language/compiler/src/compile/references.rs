@@ -4,7 +4,7 @@
 //! might write it without declaring it in `returns`, it is a warning.
 
 use dagmar_types::collections::SortedSet;
-use dagmar_types::graph::{Graph, NodeKind, Wait};
+use dagmar_types::graph::{Graph, Wait};
 use dagmar_types::ids::{NodeNo, SectionNo};
 
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};

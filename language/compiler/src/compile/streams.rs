@@ -18,7 +18,6 @@ use thiserror::Error;
 use super::LocatedStep;
 use crate::condition::{self, References};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::source::SourceSpan;
 use crate::spec::command_expands;
 
 /// Why a map cannot be a stream. Each message follows "`NAME` cannot be a stream:".

@@ -10,9 +10,7 @@ mod operators;
 mod syntax;
 
 use cel::common::ast::operators::{EQUALS, IN, INDEX, NOT_EQUALS};
-use cel::common::ast::{
-    CallExpr, ComprehensionExpr, EntryExpr, Expr, IdedEntryExpr, IdedExpr, LiteralValue, SelectExpr,
-};
+use cel::common::ast::{CallExpr, ComprehensionExpr, Expr, IdedExpr, LiteralValue, SelectExpr};
 use cel::parser::{ParseErrors, Parser};
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::sanitize;

@@ -2,7 +2,6 @@
 //! which CEL rejects: a parameter that is `2` today can be `2.5` tomorrow. They also meter each
 //! evaluation, so that the usual ways to make one expensive fail early, and alike on every host.
 
-use std::fmt;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 

@@ -4,9 +4,9 @@
 //! or plugin of a task, a limit on parallelism, or a patch (a replacement command under the
 //! `mocked` executor).
 
-use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{
-    CompositeMode, Function, Graph, NodeKind, Notebook, PythonFunction, SecretSource, Shell, Task,
+    CompositeMode, Function, Graph, Notebook, PythonFunction, SecretSource, Shell, Task,
     TaskCommand, TaskEnvironment,
 };
 use dagmar_types::plugin::Plugin;
@@ -18,7 +18,6 @@ use crate::diagnostic::{DiagnosticCode, Report, sanitize};
 use crate::spec::StepKind;
 use crate::spec::field_reader::{Field, Fields};
 use crate::suggest::did_you_mean;
-use crate::yaml::View;
 
 impl Configuration {
     pub(crate) fn executor_plugin(&self) -> Option<&Plugin> {

@@ -28,7 +28,6 @@ pub use kubernetes_pod_options::quantity as kubernetes_quantity;
 pub use step_functions::StepFunctionsSettings;
 
 use crate::diagnostic::{Diagnostics, Report};
-use crate::source::Source;
 
 /// The option that holds the directory of a run log store, in configurations and run logs.
 const LOG_FOLDER: &str = "log_folder";

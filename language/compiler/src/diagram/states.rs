@@ -11,7 +11,6 @@ use dagmar_run_log::timeline::TimeRange;
 use dagmar_run_log::{FrameCounts, NodeCounts, NodeRecord, NodeStatus, RunLogEntry, RunRecord};
 use dagmar_types::error::Error;
 use dagmar_types::graph::{Graph, is_inside};
-use dagmar_types::ids::SectionNo;
 use dagmar_types::step_path::format_step_path;
 
 use crate::diagram::Diagram;

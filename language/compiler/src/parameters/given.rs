@@ -11,7 +11,6 @@ use dagmar_types::value::Value;
 
 use super::ParameterSources;
 use crate::diagnostic::Report;
-use crate::source::Source;
 use crate::yaml::{self, View, to_value};
 
 /// One value from an argument, a variable or a file.

@@ -22,7 +22,7 @@ pub use self::given::GivenValue;
 pub(crate) use self::given::given_values;
 pub use self::given_data::GivenData;
 use crate::diagnostic::{DiagnosticCode, Diagnostics, Report, sanitize};
-use crate::source::{Source, SourceLocation};
+use crate::source::SourceLocation;
 use crate::spec::{check_choice, describe_kind};
 use crate::suggest::did_you_mean;
 

@@ -18,7 +18,6 @@ use serde_json::{Map, Value as Json};
 use super::DeclarationIndex;
 use super::given_data::named_data;
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::source::Source;
 use crate::spec::{accepts_input, parse_input, read_typed};
 use crate::yaml::{self, View, to_value};
 

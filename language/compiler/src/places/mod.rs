@@ -22,7 +22,6 @@ use dagmar_types::value::Value;
 pub use limitations::Limitation;
 
 use crate::diagnostic::{Report, sanitize};
-use crate::source::Source;
 use crate::{Configuration, DiagnosticCode, Diagnostics, ExportTarget, PipelineElement, yaml};
 
 /// Where a run would execute.

@@ -7,8 +7,8 @@
 use std::path::Path;
 
 use dagmar_types::graph::{
-    Composite, CompositeMode, Condition, EdgeKind, ExecutionGuarantees, Function, Graph, NodeKind,
-    Placement, ProcessReuse, SecretSource, Secrets, Task, TaskCommand, TaskEnvironment, Wait,
+    Composite, CompositeMode, Condition, ExecutionGuarantees, Function, Graph, NodeKind, Placement,
+    ProcessReuse, SecretSource, Secrets, Task, TaskCommand, TaskEnvironment, Wait,
 };
 use dagmar_types::ids::{NodeNo, SectionNo};
 

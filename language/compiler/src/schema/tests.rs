@@ -6,7 +6,6 @@ use serde_json::{Value as Json, json};
 
 use super::schema;
 use crate::diagnostic::Report;
-use crate::source::Source;
 use crate::yaml;
 
 /// Finds the first violation in a value. Supports only the keywords that [`schema`] uses.

@@ -306,7 +306,6 @@ mod tests {
 
     use super::*;
     use crate::nested_pipelines::FileStack;
-    use crate::source::Source;
 
     #[track_caller]
     fn check(text: &str, secrets: &[&str], files: &[&str]) {

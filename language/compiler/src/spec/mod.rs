@@ -38,10 +38,8 @@ mod wait;
 
 pub(crate) use cache::command_expands;
 use dagmar_types::graph::{
-    CacheDefaults, Composite, CompositeMode, FailureAllowance, Graph, MapItems, PassedVariables,
-    PipelineSettings, SecretSource, StepArgument, Task, ValueConversion, Wait,
+    Composite, CompositeMode, Graph, PassedVariables, PipelineSettings, Task, Wait,
 };
-use dagmar_types::plugin::Plugin;
 use dagmar_types::time::Span;
 pub(crate) use parameter::{
     ParameterSpec, accepts_input, check_choice, describe_kind, parse_input, read_typed,

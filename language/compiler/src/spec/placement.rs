@@ -11,9 +11,9 @@ use dagmar_types::graph::{
 };
 use dagmar_types::limits::{PLACEMENT_ENTRIES_MAX, PRIORITY_MAX};
 
-use super::field_reader::{Field, Fields, describe_value};
+use super::field_reader::{Field, Fields};
 use crate::diagnostic::{DiagnosticCode, Report, sanitize};
-use crate::yaml::{Scalar, View};
+use crate::yaml::Scalar;
 
 /// Resource names that users may try, with the correct ones. Names are looked up in lower case, so
 /// the entry `("cpus", "cpus")` corrects `CPUs`.

@@ -5,7 +5,7 @@ use dagmar_types::graph::PythonEnvironment;
 use super::defaults::read_path;
 use super::field_reader::{Field, Fields};
 use super::key_tables;
-use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report};
 use crate::yaml::View;
 
 /// Lockfiles that only their own tool can read, each with the command that converts it.

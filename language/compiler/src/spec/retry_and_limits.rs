@@ -7,9 +7,9 @@ use dagmar_types::graph::{
 use dagmar_types::limits::{ATTEMPTS_MAX, BACKOFF_CAP_DEFAULT, TASK_CPUS_MAX};
 use dagmar_types::time::Span;
 
-use super::field_reader::{Field, Fields, describe_value};
+use super::field_reader::{Field, Fields};
 use super::{key_tables, placement};
-use crate::diagnostic::{DiagnosticCode, Report, sanitize};
+use crate::diagnostic::{DiagnosticCode, Report};
 use crate::yaml::{Scalar, View};
 
 /// Returns a task that has the step's policy, and defaults for everything else.

@@ -9,7 +9,6 @@ use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo};
 use super::{check, format_section, graph, messages};
 use crate::compile_into;
 use crate::diagnostic::Report;
-use crate::source::Source;
 use crate::tests::compile_file;
 
 fn mode(graph: &Graph, composite: u32) -> &CompositeMode {

@@ -497,7 +497,6 @@ fn find_duplicates(nodes: &[Node<'_>], entries: &[(NodeId, NodeId)]) -> HashMap<
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::source::Source;
     use crate::yaml::scalar::to_value;
 
     fn read(text: &str, max_nodes: u64) -> (Option<String>, Vec<String>) {

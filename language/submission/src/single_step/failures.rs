@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use dagmar_run_log::{NodeRecord, NodeStatus, RunLogEntry, RunStatus, display};
 use dagmar_types::context::PrecedingSteps;
-use dagmar_types::graph::{EdgeKind, Graph};
+use dagmar_types::graph::Graph;
 use dagmar_types::ids::{NodeNo, SectionNo};
 use dagmar_types::lease::PrecedingResults;
 use dagmar_types::limits::{FAILURES_REPORTED_MAX, LARGE_VALUE_BYTES};

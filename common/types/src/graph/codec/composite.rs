@@ -11,11 +11,10 @@ use super::step_options::{
 use crate::graph::decode_error::{DecodeError, malformed};
 use crate::graph::{
     Branch, CacheDefaults, Composite, CompositeMode, Dimension, DimensionValues, DynamicSection,
-    FailureAllowance, ItemFill, ItemSource, MapItems, PassedVariables, ProjectDefaults,
-    SectionDefaults, SectionRole, ValueConversion, ValueDefaults, wire,
+    ItemFill, ItemSource, MapItems, PassedVariables, ProjectDefaults, SectionDefaults, SectionRole,
+    ValueConversion, ValueDefaults, wire,
 };
 use crate::ids::{Digest, SectionNo};
-use crate::value::Value;
 
 pub(super) fn composite_to_wire(composite: &Composite) -> wire::Composite {
     wire::Composite {

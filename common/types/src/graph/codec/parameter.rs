@@ -5,7 +5,6 @@
 use crate::graph::decode_error::{DecodeError, malformed};
 use crate::graph::{Parameter, wire};
 use crate::parameter_kind::ParameterKind;
-use crate::value::Value;
 
 pub(super) fn parameter_to_wire(parameter: &Parameter) -> wire::Parameter {
     wire::Parameter {

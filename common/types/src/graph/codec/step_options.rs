@@ -5,7 +5,6 @@ use crate::graph::decode_error::{DecodeError, malformed};
 use crate::graph::{CachePolicy, StepArgument, wire};
 use crate::plugin::Plugin;
 use crate::time::Span;
-use crate::value::Value;
 
 pub(in crate::graph) fn argument_to_wire(argument: &StepArgument) -> wire::Argument {
     use wire::argument::Source;

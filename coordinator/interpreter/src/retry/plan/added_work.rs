@@ -9,7 +9,7 @@ use std::ops::Bound;
 
 use dagmar_run_log::NodeStatus;
 use dagmar_types::collections::SortedSet;
-use dagmar_types::graph::{Composite, NodeKind, is_inside};
+use dagmar_types::graph::{Composite, is_inside};
 use dagmar_types::ids::{NodeNo, SectionNo};
 use dagmar_types::lease::CallKey;
 

@@ -466,7 +466,7 @@ fn fail_unless_transient(error: Error) -> Result<NodeDecision, Error> {
 #[cfg(test)]
 mod tests {
     use dagmar_types::error::Code;
-    use dagmar_types::graph::{MapItems, SecretSource};
+    use dagmar_types::graph::MapItems;
     use dagmar_types::large_value;
     use dagmar_types::map_items::ItemsRequest;
     use dagmar_types::scope::Scope;
