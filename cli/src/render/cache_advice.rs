@@ -54,10 +54,5 @@ fn consequences(advice: &CacheAdvice) -> Vec<String> {
     if advice.ignores_network {
         lines.push("remote changes then go unnoticed; see also `ttl`".to_owned());
     }
-    for name in &advice.not_suggested {
-        lines.push(format!(
-            "{name} also causes misses, but may be a real input or output"
-        ));
-    }
     lines
 }

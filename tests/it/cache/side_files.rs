@@ -179,7 +179,7 @@ steps:
 #[test]
 fn steps_that_share_a_log_and_a_repository_get_one_line() {
     let common = "cat .git/state > /dev/null; echo x >> log";
-    let project = two_steps(common, &format!("{common}; date +%N"));
+    let project = two_steps(common, common);
     project.edit("mkdir -p .git; echo 1 > .git/state");
     project.run();
     project.edit("echo 2 > .git/state");

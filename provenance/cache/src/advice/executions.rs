@@ -6,7 +6,6 @@
 
 use std::ops::RangeInclusive;
 
-use dagmar_diff::recorded_run::period_of;
 use dagmar_run_log::{NodeRecord, RunLogEntry};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{Clues, Doubt, FileState, Input, Observation, Trace, TracedPath};
@@ -35,7 +34,6 @@ pub struct TracedSteps {
 struct TracedStep {
     path: String,
     trace: Digest,
-    period: RangeInclusive<WallTime>,
     status: Option<CacheStatus>,
 }
 
@@ -45,14 +43,10 @@ pub(super) struct Execution {
     /// A name such as `each[*].fit`.
     pub(crate) step: String,
     pub(crate) policy: Option<CachePolicy>,
-    pub(crate) started_at: WallTime,
-    pub(crate) ended_at: WallTime,
     pub(crate) has_missed: bool,
     pub(crate) is_stored: bool,
     pub(crate) used_network: bool,
     pub(crate) clues: Clues,
-    /// The paths that another process changed at the same time.
-    pub(crate) contended: Vec<TracedPath>,
     // These sets have only the paths that a suggestion could cover.
     pub(crate) read: SortedSet<TracedPath>,
     pub(crate) written: SortedSet<TracedPath>,
@@ -88,7 +82,6 @@ impl TracedSteps {
         let step = TracedStep {
             path: path.to_owned(),
             trace,
-            period: period_of(node),
             status: node.metadata.cache.as_deref().cloned(),
         };
         let items = self.by_step.entry(wildcard_path(path)).or_default();
@@ -157,10 +150,6 @@ impl TracedStep {
             return None;
         }
 
-        let contended = trace.doubts.into_iter().filter_map(|doubt| match doubt {
-            Doubt::ModifiedInput(path) | Doubt::ChangedWhileRunning(path) => Some(path),
-            _ => None,
-        });
         // A step that was generated during the run is not in the graph.
         let policy = match graph.task_at(&self.path) {
             Some(task) => task.cache.clone(),
@@ -179,13 +168,10 @@ impl TracedStep {
         Some(Execution {
             step: format_step_path(&wildcard_path(&self.path)),
             policy,
-            started_at: *self.period.start(),
-            ended_at: *self.period.end(),
             has_missed: matches!(self.status, Some(CacheStatus::Miss { .. })),
             is_stored,
             used_network: !is_stored && !trace.connections.is_empty(),
             clues: trace.clues,
-            contended: contended.take(Clues::ITEMS_MAX).collect(),
             ..Execution::default()
         })
     }
@@ -236,12 +222,8 @@ impl Execution {
     }
 
     fn path_bytes(&self) -> usize {
-        let paths = [&self.read, &self.written, &self.deleted, &self.listed]
-            .into_iter()
-            .flatten();
-        paths
-            .chain(&self.contended)
-            .map(|path| path.as_path().as_os_str().len())
-            .sum()
+        let sets = [&self.read, &self.written, &self.deleted, &self.listed];
+        let paths = sets.into_iter().flatten();
+        paths.map(|path| path.as_path().as_os_str().len()).sum()
     }
 }

@@ -22,7 +22,7 @@ use serde_json::{Value as Json, json};
 
 use self::executions::Execution;
 pub use self::executions::TracedSteps;
-use self::side_files::Findings;
+use self::side_files::SideFile;
 use self::syntax::Syntax;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -36,8 +36,6 @@ pub struct CacheAdvice {
     pub paths: Vec<SuggestedPath>,
     pub variables: Vec<String>,
     pub ignores_network: bool,
-    /// Files and variables that cause misses too, but may be real inputs or outputs.
-    pub not_suggested: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -80,17 +78,14 @@ impl TracedSteps {
             return Vec::new();
         };
         let is_in_place = record.context.code_snapshot.is_none();
-        let findings = Findings::of(
-            &executions,
-            &side_files::declared_outputs(graph),
-            is_in_place,
-        );
-        advise(&executions, &findings, Syntax::of(&record.context, graph))
+        let outputs = side_files::declared_outputs(graph);
+        let side_files = side_files::find(&executions, &outputs, is_in_place);
+        advise(&executions, &side_files, Syntax::of(&record.context, graph))
     }
 }
 
 /// Returns the advice for all steps. Steps that need the same line share one entry.
-fn advise(executions: &[Execution], findings: &Findings, syntax: Syntax) -> Vec<CacheAdvice> {
+fn advise(executions: &[Execution], side_files: &[SideFile], syntax: Syntax) -> Vec<CacheAdvice> {
     let was_stored_at_first_try =
         |execution: &Execution| execution.clues.is_first_execution && execution.is_stored;
     if executions.iter().all(was_stored_at_first_try) {
@@ -98,24 +93,13 @@ fn advise(executions: &[Execution], findings: &Findings, syntax: Syntax) -> Vec<
     }
 
     let mut all: Vec<CacheAdvice> = Vec::new();
-    let steps = Vec::from_iter(executions.chunk_by(|one, next| one.step == next.step));
-    // New steps wait together, because those that share a file need their lines at the same time.
-    let must_wait = steps
-        .iter()
-        .any(|items| is_new(items) && needs_second_execution(items, findings));
-    for items in steps {
-        if must_wait && is_new(items) {
-            continue;
-        }
-        let Some(mut advice) = advise_step(items, findings) else {
+    for items in executions.chunk_by(|one, next| one.step == next.step) {
+        let Some(mut advice) = advise_step(items, side_files) else {
             continue;
         };
         advice.line = syntax.line(&advice.policy);
         match all.iter_mut().find(|known| known.says_the_same_as(&advice)) {
-            Some(known) => {
-                known.steps.append(&mut advice.steps);
-                add_sorted(&mut known.not_suggested, &advice.not_suggested);
-            }
+            Some(known) => known.steps.append(&mut advice.steps),
             None => all.push(advice),
         }
     }
@@ -123,11 +107,14 @@ fn advise(executions: &[Execution], findings: &Findings, syntax: Syntax) -> Vec<
 }
 
 /// `items` are the executions of one step: several if it is in a map or a loop.
-fn advise_step(items: &[Execution], findings: &Findings) -> Option<CacheAdvice> {
+fn advise_step(items: &[Execution], side_files: &[SideFile]) -> Option<CacheAdvice> {
     let first = items.first()?;
     let mut policy = first.policy.clone()?;
-    let files = findings.side_files_of(&first.step);
-    let mut not_suggested = findings.rejected_for(&first.step);
+    let files = side_files
+        .iter()
+        .filter(|file| file.steps.contains(&first.step));
+    let mut paths = Vec::from_iter(files.map(|file| file.suggestion.clone()));
+    paths.dedup_by(|one, other| one.pattern == other.pattern);
 
     let ignores_network = !policy.allows_network() && items.iter().any(|item| item.used_network);
     let misses = items.iter().filter(|item| item.has_missed);
@@ -137,7 +124,7 @@ fn advise_step(items: &[Execution], findings: &Findings) -> Option<CacheAdvice> 
 
     // A variable that has changed only once does not justify advice. If the step gets a line
     // anyway, include the variable, so that the user need not edit the pipeline twice.
-    let needs_line = ignores_network || !files.is_empty();
+    let needs_line = ignores_network || !paths.is_empty();
     let variables: SortedSet<String> = changed
         .iter()
         .filter(|variable| needs_line || variable.keeps_changing)
@@ -147,10 +134,7 @@ fn advise_step(items: &[Execution], findings: &Findings) -> Option<CacheAdvice> 
     if !needs_line && variables.is_empty() {
         return None;
     }
-    not_suggested.extend(inputs.iter().map(|name| format!("variable {name}")));
 
-    let mut paths = Vec::from_iter(files.iter().map(|file| file.suggestion.clone()));
-    paths.dedup_by(|one, other| one.pattern == other.pattern);
     add_sorted(
         &mut policy.ignored_paths,
         paths.iter().map(|path| &path.pattern),
@@ -166,34 +150,7 @@ fn advise_step(items: &[Execution], findings: &Findings) -> Option<CacheAdvice> 
         paths,
         variables: variables.into_iter().collect(),
         ignores_network,
-        not_suggested,
     })
-}
-
-fn is_new(items: &[Execution]) -> bool {
-    items
-        .iter()
-        .all(|item| item.has_missed && item.clues.is_first_execution)
-}
-
-/// Whether a new step has obstacles that only its second execution can explain.
-fn needs_second_execution(items: &[Execution], findings: &Findings) -> bool {
-    let step = &items[0].step;
-    let files = findings.side_files_of(step);
-    let patterns = Vec::from_iter(files.iter().map(|file| file.pattern.clone()));
-    let ignored = IgnoredPaths::new(&patterns);
-    let mut contended = items.iter().flat_map(|item| &item.contended);
-    // A directory that the step has made and listed may turn out to fill with varying names.
-    let lists_own = |item: &Execution| {
-        item.clues
-            .own_paths
-            .iter()
-            .any(|own| item.listed.contains(own))
-    };
-    let may_fill_directory = !files.is_empty() && items.iter().any(lists_own);
-    may_fill_directory
-        || !findings.rejected_for(step).is_empty()
-        || contended.any(|path| !ignored.matches(path.as_path()))
 }
 
 fn add_sorted<'a>(list: &mut Vec<String>, more: impl IntoIterator<Item = &'a String>) {
@@ -206,7 +163,6 @@ impl CacheAdvice {
     fn says_the_same_as(&self, other: &CacheAdvice) -> bool {
         let for_same_steps = CacheAdvice {
             steps: self.steps.clone(),
-            not_suggested: self.not_suggested.clone(),
             ..other.clone()
         };
         *self == for_same_steps
@@ -222,7 +178,6 @@ impl CacheAdvice {
             "paths": Json::from_iter(self.paths.iter().map(path_json)),
             "variables": self.variables,
             "network": self.ignores_network,
-            "not_suggested": self.not_suggested,
         })
     }
 }

@@ -19,36 +19,24 @@ use dagmar_types::ignored_paths::IgnoredPaths;
 use super::SuggestedPath;
 use super::executions::Execution;
 
-/// More side files than this, with one directory and one extension, get a common pattern.
-const SIMILAR_FILES_MAX: usize = 3;
 /// Limits the work for one run: each pattern is compared with all of its paths.
 const PATTERNS_MAX: usize = 128;
 
-#[derive(Default)]
-pub(super) struct Findings {
-    side_files: Vec<SideFile>,
-    /// The paths that cause misses but may be real inputs or outputs, with the steps that miss.
-    rejected: SortedMap<String, SortedSet<String>>,
-}
-
 pub(super) struct SideFile {
-    /// Matches the paths in traces. Unlike the suggested pattern, it never starts with `~`.
-    pub(crate) pattern: String,
     pub(crate) suggestion: SuggestedPath,
     /// The steps that should ignore it.
-    steps: SortedSet<String>,
+    pub(crate) steps: SortedSet<String>,
 }
 
-/// The working state from which [`Findings`] are computed.
+/// The working state of [`find`].
 struct Review<'a> {
     executions: &'a [Execution],
     outputs: &'a [PathPattern],
     is_in_place: bool,
-    /// The changed files that have qualified, with the steps that change them.
-    files: SortedMap<&'a TracedPath, SortedSet<String>>,
+    /// The changed files that have qualified.
+    files: SortedSet<&'a TracedPath>,
     /// The steps that should ignore each pattern.
     patterns: SortedMap<String, SortedSet<String>>,
-    rejected: SortedMap<String, SortedSet<String>>,
 }
 
 /// An execution that has changed a file.
@@ -69,47 +57,28 @@ pub(super) fn declared_outputs(graph: &Graph) -> Vec<PathPattern> {
     outputs
 }
 
-impl Findings {
-    pub fn of(executions: &[Execution], outputs: &[PathPattern], is_in_place: bool) -> Findings {
-        let mut review = Review {
-            executions,
-            outputs,
-            is_in_place,
-            files: SortedMap::new(),
-            patterns: SortedMap::new(),
-            rejected: SortedMap::new(),
-        };
-        review.judge_changed_files();
-        review.add_varying_entries();
-        review.add_changed_files();
-        review.add_repositories();
+pub(super) fn find(
+    executions: &[Execution],
+    outputs: &[PathPattern],
+    is_in_place: bool,
+) -> Vec<SideFile> {
+    let mut review = Review {
+        executions,
+        outputs,
+        is_in_place,
+        files: SortedSet::new(),
+        patterns: SortedMap::new(),
+    };
+    review.add_changed_files();
+    review.add_varying_entries();
+    review.add_repositories();
 
-        let patterns = review.patterns.iter().take(PATTERNS_MAX);
-        let side_files = patterns.map(|(pattern, steps)| SideFile {
-            pattern: pattern.clone(),
-            suggestion: review.suggestion(pattern),
-            steps: steps.clone(),
-        });
-        Findings {
-            side_files: side_files.collect(),
-            rejected: review.rejected,
-        }
-    }
-
-    pub fn side_files_of(&self, step: &str) -> Vec<&SideFile> {
-        self.side_files
-            .iter()
-            .filter(|file| file.steps.contains(step))
-            .collect()
-    }
-
-    pub fn rejected_for(&self, step: &str) -> Vec<String> {
-        let paths = self
-            .rejected
-            .iter()
-            .filter(|(_, steps)| steps.contains(step));
-        paths.map(|(path, _)| path.clone()).collect()
-    }
+    let patterns = review.patterns.iter().take(PATTERNS_MAX);
+    let side_files = patterns.map(|(pattern, steps)| SideFile {
+        suggestion: review.suggestion(pattern),
+        steps: steps.clone(),
+    });
+    side_files.collect()
 }
 
 impl<'a> Review<'a> {
@@ -119,8 +88,8 @@ impl<'a> Review<'a> {
             .filter(|execution| execution.has_missed)
     }
 
-    /// Accepts or rejects each file that causes misses because steps change it in place.
-    fn judge_changed_files(&mut self) {
+    /// Adds the files that cause misses because steps keep adding to them.
+    fn add_changed_files(&mut self) {
         let mut by_path = SortedMap::<&TracedPath, Vec<Writer<'a>>>::new();
         for execution in self.executions {
             for file in &execution.clues.files {
@@ -132,19 +101,14 @@ impl<'a> Review<'a> {
         }
 
         for (path, writers) in by_path {
-            if !self.causes_misses(&writers) {
-                continue;
-            }
-            let steps = writers
-                .iter()
-                .map(|writer| writer.execution.step.clone())
-                .collect();
             let is_output = self.is_declared_output(path)
                 || writers.iter().any(|writer| writer.file.is_declared_output);
-            if is_output || self.is_produced_anew(path) || !is_append_only(&writers) {
-                self.rejected.insert(path.to_string(), steps);
-            } else {
-                self.files.insert(path, steps);
+            let may_be_data = is_output || self.is_produced_anew(path) || !is_append_only(&writers);
+            if self.causes_misses(&writers) && !may_be_data {
+                let steps = writers.iter().map(|writer| writer.execution.step.clone());
+                self.patterns
+                    .insert(pattern_of_name(path.as_path()), steps.collect());
+                self.files.insert(path);
             }
         }
     }
@@ -195,13 +159,8 @@ impl<'a> Review<'a> {
             let steps = self.steps_filling(entry.path.as_path().parent().unwrap_or(Path::new("")));
             let candidates = self.own_directory_above(entry).into_iter();
             let mut candidates = candidates.chain([entry.pattern.clone()]);
-            match candidates.find(|pattern| self.covers_only_side_files(pattern)) {
-                Some(pattern) => self.patterns.entry(pattern).or_default().extend(steps),
-                None => self
-                    .rejected
-                    .entry(entry.pattern.clone())
-                    .or_default()
-                    .extend(steps),
+            if let Some(pattern) = candidates.find(|pattern| self.covers_only_side_files(pattern)) {
+                self.patterns.entry(pattern).or_default().extend(steps);
             }
         }
     }
@@ -268,7 +227,7 @@ impl<'a> Review<'a> {
     fn covers_only_side_files(&self, pattern: &str) -> bool {
         let matcher = IgnoredPaths::new(&[pattern.to_owned()]);
         let is_other_match =
-            |path: &&TracedPath| matcher.matches(path.as_path()) && !self.files.contains_key(*path);
+            |path: &&TracedPath| matcher.matches(path.as_path()) && !self.files.contains(*path);
         let is_unaffected = |execution: &'a Execution| {
             let entries = self.varying_entries_of(execution);
             let varies = |path: &TracedPath| {
@@ -289,31 +248,6 @@ impl<'a> Review<'a> {
         !matcher.is_empty() && self.executions.iter().all(is_unaffected)
     }
 
-    /// Turns the accepted files into patterns, with one wildcard for many similar files.
-    fn add_changed_files(&mut self) {
-        let mut similar = SortedMap::<Option<String>, Vec<&TracedPath>>::new();
-        for path in self.files.keys() {
-            similar
-                .entry(sibling_pattern(path.as_path()))
-                .or_default()
-                .push(path);
-        }
-
-        for (common, paths) in similar.into_iter().take(PATTERNS_MAX) {
-            let are_many = paths.len() > SIMILAR_FILES_MAX;
-            let common = common.filter(|pattern| are_many && self.covers_only_side_files(pattern));
-            for path in paths {
-                let pattern = common
-                    .clone()
-                    .unwrap_or_else(|| pattern_of_name(path.as_path()));
-                self.patterns
-                    .entry(pattern)
-                    .or_default()
-                    .extend(self.files[path].clone());
-            }
-        }
-    }
-
     fn add_repositories(&mut self) {
         for execution in self.misses() {
             for repository in &execution.clues.repositories {
@@ -322,23 +256,13 @@ impl<'a> Review<'a> {
                 let mut written = self.executions.iter().flat_map(|other| &other.written);
                 if !written.any(|path| path.as_path().starts_with(&references)) {
                     let pattern = pattern_of_name(repository.as_path());
-                    let mut steps = self.advised_readers_of(repository);
-                    steps.push(execution.step.clone());
-                    self.patterns.entry(pattern).or_default().extend(steps);
+                    self.patterns
+                        .entry(pattern)
+                        .or_default()
+                        .insert(execution.step.clone());
                 }
             }
         }
-    }
-
-    /// The steps that read a repository and get a line anyway. Without the repository in that line,
-    /// they would need another one after the next commit.
-    fn advised_readers_of(&self, repository: &TracedPath) -> Vec<String> {
-        let is_inside = |path: &TracedPath| path.as_path().starts_with(repository.as_path());
-        self.misses()
-            .filter(|execution| execution.read.iter().any(is_inside))
-            .map(|execution| execution.step.clone())
-            .filter(|step| self.patterns.values().any(|steps| steps.contains(step)))
-            .collect()
     }
 
     fn suggestion(&self, pattern: &str) -> SuggestedPath {
@@ -376,15 +300,7 @@ fn is_append_only(writers: &[Writer<'_>]) -> bool {
     misses.any(|first| match first.file.origin {
         FileOrigin::SameStep | FileOrigin::OtherWriter => only_accumulates(writers),
         FileOrigin::MissingFromNewHome => true,
-        FileOrigin::Missing => {
-            let is_log = writers.iter().all(|writer| !writer.file.was_read);
-            // Steps that run at the same time do not wait for each other's data.
-            let started = writers
-                .iter()
-                .filter(|writer| writer.execution.started_at < first.execution.ended_at);
-            first.execution.clues.is_first_execution && (is_log || started.count() > 1)
-        }
-        FileOrigin::Unknown => false,
+        FileOrigin::Missing | FileOrigin::Unknown => false,
     })
 }
 
@@ -395,13 +311,4 @@ fn only_accumulates(writers: &[Writer<'_>]) -> bool {
         .iter()
         .filter(|writer| writer.execution.has_missed && writer.file.was_read);
     readers.all(|reader| reader.file.accumulates)
-}
-
-/// For `logs/7.txt`, this is `logs/*.txt`.
-fn sibling_pattern(path: &Path) -> Option<String> {
-    let directory = path
-        .parent()
-        .filter(|parent| parent.file_name().is_some())?;
-    let extension = pattern_of_name(Path::new(path.extension()?));
-    Some(format!("{}/*.{extension}", pattern_of_name(directory)))
 }

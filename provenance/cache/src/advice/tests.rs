@@ -48,8 +48,8 @@ fn filling(name: &str) -> Execution {
 
 fn lines_of(executions: &[Execution], is_in_place: bool) -> Vec<String> {
     let outputs = [PathPattern::new("declared").unwrap()];
-    let findings = Findings::of(executions, &outputs, is_in_place);
-    let all = advise(executions, &findings, Syntax::Flags).into_iter();
+    let side_files = side_files::find(executions, &outputs, is_in_place);
+    let all = advise(executions, &side_files, Syntax::Flags).into_iter();
     all.map(|advice| format!("{} {}", advice.steps.join(","), advice.line))
         .collect()
 }
@@ -95,20 +95,6 @@ fn the_only_writer_needs_a_line_only_in_a_copy() {
     let alone = [updating("a", "/log", FileOrigin::SameStep)];
     assert_eq!(lines_of(&alone, true), NO_LINES);
     assert_eq!(lines_of(&alone, false), ["a --ignore /log"]);
-}
-
-#[test]
-fn a_first_run_gets_a_line_only_if_it_is_complete() {
-    let mut items =
-        [FileOrigin::Missing, FileOrigin::Unknown].map(|origin| updating("a", "db", origin));
-    for item in &mut items {
-        item.clues.is_first_execution = true;
-    }
-    assert_eq!(lines(&items), NO_LINES);
-    items[0].ended_at = WallTime(1);
-    assert_eq!(lines(&items), ["a --ignore db"]);
-    items[0].contended.push(TracedPath::new("runs"));
-    assert_eq!(lines(&items), NO_LINES);
 }
 
 #[test]
