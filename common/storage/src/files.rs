@@ -213,21 +213,21 @@ pub fn create_dir_all(path: &Path) -> Result<(), Error> {
     fs::create_dir_all(path).map_err(|error| Error::storage("make", path, &error))
 }
 
-pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Error> {
-    match fs::read(path) {
-        Ok(bytes) => Ok(Some(bytes)),
+/// Turns the error for a missing file into None.
+pub fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(Error::storage("read", path, &error)),
+        result => result.map(Some),
     }
 }
 
+pub fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, Error> {
+    if_exists(fs::read(path)).map_err(|error| Error::storage("read", path, &error))
+}
+
 pub fn remove_if_exists(path: &Path) -> Result<(), Error> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(Error::storage("remove", path, &error))
-        }
-        _ => Ok(()),
-    }
+    if_exists(fs::remove_file(path)).map_err(|error| Error::storage("remove", path, &error))?;
+    Ok(())
 }
 
 /// Fails if `root` is or contains a symbolic link. `enter` gets the path components of each

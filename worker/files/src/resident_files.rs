@@ -21,6 +21,7 @@ use dagmar_environment::host::run_as;
 use dagmar_environment::python::virtual_environment::ResolvedEnvironment;
 use dagmar_environment::task::location::task_directory;
 use dagmar_environment::task::resident_functions::resident_kind;
+use dagmar_storage::files::if_exists;
 use dagmar_storage::tree::{Found, Tree};
 use dagmar_supervisor::protocol::ResidentKind;
 use dagmar_supervisor::sync::lock;
@@ -387,7 +388,7 @@ fn replace_matches(patterns: &[PathPattern], from: &Path, to: &Path) -> Result<(
         for Match { path, found } in collect_matches(pattern, to)? {
             let path = to.join(path);
             if !matches!(found, Found::EmptyDir) {
-                change(&path, &|| remove_if_present(&path))?;
+                change(&path, &|| if_exists(fs::remove_file(&path)).map(drop))?;
             }
         }
     }
@@ -401,7 +402,8 @@ fn replace_matches(patterns: &[PathPattern], from: &Path, to: &Path) -> Result<(
                     return fs::create_dir_all(&target);
                 }
                 fs::create_dir_all(target.parent().unwrap_or(to))?;
-                fs::rename(&source, &target).or_else(ignore_missing)
+                // Through a link, one file can match twice.
+                if_exists(fs::rename(&source, &target)).map(drop)
             })?;
         }
     }
@@ -414,17 +416,4 @@ fn collect_matches(pattern: &PathPattern, directory: &Path) -> Result<Vec<Match>
         return Ok(Vec::new());
     }
     Matches::new(pattern, directory)?.collect()
-}
-
-fn remove_if_present(path: &Path) -> io::Result<()> {
-    fs::remove_file(path).or_else(ignore_missing)
-}
-
-/// Through a link, one file can match twice.
-fn ignore_missing(error: io::Error) -> io::Result<()> {
-    if error.kind() == io::ErrorKind::NotFound {
-        Ok(())
-    } else {
-        Err(error)
-    }
 }

@@ -14,7 +14,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::{Duration, Instant, SystemTime};
 
-use dagmar_environment::host::remove_dir::remove_all;
+use dagmar_environment::host::remove_dir::{remove_all, remove_or_warn};
 use dagmar_environment::host::untrusted_files;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::files::{AtomicFile, Durability};
@@ -198,7 +198,7 @@ impl SharedInputs {
             trash.extend(self.discard(&input, &mut lock(&input.state)));
         }
         drop(index);
-        delete(trash, Deletion::for_size(freed));
+        delete(trash, freed);
     }
 
     fn index(&self) -> MutexGuard<'_, Index> {
@@ -238,7 +238,8 @@ impl SharedInputs {
                 );
             }
         }
-        delete(trash, Deletion::InBackground);
+        // Their size is unknown.
+        delete(trash, u64::MAX);
         index
     }
 
@@ -432,7 +433,7 @@ impl Workspaces {
             let now = self.inputs.now()?;
             if !self.has_content(reference, path, since)? {
                 let trash = self.inputs.discard(input, state);
-                delete(Vec::from_iter(trash), Deletion::for_size(input.bytes));
+                delete(Vec::from_iter(trash), input.bytes);
                 return Ok(false);
             }
             state.verified_at = Some(now);
@@ -799,43 +800,19 @@ impl CheckRecord {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum Deletion {
-    Blocking,
-    InBackground,
-}
-
-impl Deletion {
-    fn for_size(bytes: u64) -> Deletion {
-        if bytes > BACKGROUND_REMOVAL_BYTES {
-            Deletion::InBackground
-        } else {
-            Deletion::Blocking
-        }
-    }
-}
-
-/// Deletes discarded inputs. Whatever remains is deleted by the next daemon.
-fn delete(paths: Vec<PathBuf>, deletion: Deletion) {
+/// Deletes discarded inputs of about this size. Whatever remains is deleted by the next daemon.
+fn delete(paths: Vec<PathBuf>, bytes: u64) {
     if paths.is_empty() {
         return;
     }
     let work = move || {
         for path in paths {
-            if let Err(error) = remove_all(&path)
-                && error.kind() != io::ErrorKind::NotFound
-            {
-                warn!("cannot remove the input {}: {error}", path.display());
-            }
+            remove_or_warn(&path);
         }
     };
-
-    if deletion == Deletion::InBackground {
-        drop(
-            std::thread::Builder::new()
-                .name("inputs".to_owned())
-                .spawn(work),
-        );
+    if bytes > BACKGROUND_REMOVAL_BYTES {
+        let thread = std::thread::Builder::new().name("inputs".to_owned());
+        drop(thread.spawn(work));
     } else {
         work();
     }

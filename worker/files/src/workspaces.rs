@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use dagmar_environment::host::error_text::{error_text, single_line};
 use dagmar_environment::host::limits::LOAD_TIMEOUT;
-use dagmar_environment::host::remove_dir::remove_all;
+use dagmar_environment::host::remove_dir::{remove_all, remove_or_warn};
 use dagmar_environment::host::run_as;
 use dagmar_environment::host::step_socket::AttemptPermits;
 use dagmar_environment::python::virtual_environment::{
@@ -258,13 +258,8 @@ impl Workspaces {
     }
 
     pub fn remove(&self, path: &Path) {
-        if self.is_detached() {
-            return;
-        }
-        if let Err(error) = remove_all(path)
-            && error.kind() != std::io::ErrorKind::NotFound
-        {
-            warn!("cannot remove the workspace {}: {error}", path.display());
+        if !self.is_detached() {
+            remove_or_warn(path);
         }
     }
 

@@ -82,12 +82,9 @@ impl MirrorDirectory {
     }
 
     fn clear_staging(&self) -> Result<(), Error> {
-        match fs::remove_dir_all(&self.staging) {
-            Err(error) if error.kind() != ErrorKind::NotFound => {
-                Err(Error::storage("remove", &self.staging, &error))
-            }
-            _ => Ok(()),
-        }
+        files::if_exists(fs::remove_dir_all(&self.staging))
+            .map_err(|error| Error::storage("remove", &self.staging, &error))?;
+        Ok(())
     }
 
     /// Creates the parents of a path. The folder of a run is private, like the run's archive.
@@ -114,11 +111,8 @@ impl MirrorStore for MirrorDirectory {
     fn read_manifest(&mut self, path: &Path) -> Result<Option<Vec<u8>>, Error> {
         let path = self.root.join(path);
         let file = regular_file::open(&path);
-        match file.and_then(|file| regular_file::read(file, MANIFEST_BYTES_MAX)) {
-            Ok(bytes) => Ok(Some(bytes)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Error::storage("read", &path, &error)),
-        }
+        let bytes = file.and_then(|file| regular_file::read(file, MANIFEST_BYTES_MAX));
+        files::if_exists(bytes).map_err(|error| Error::storage("read", &path, &error))
     }
 
     fn write_manifest(&mut self, path: &Path, bytes: Vec<u8>) -> Result<(), Error> {
@@ -145,10 +139,9 @@ impl MirrorStore for MirrorDirectory {
     }
 
     fn inspect(&mut self, paths: &[PathBuf]) -> Result<Vec<Option<FoundEntry>>, Error> {
-        let inspect = |path: &PathBuf| match self.find(path) {
-            Ok(found) => Ok(Some(found)),
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(Error::storage("read", &self.root.join(path), &error)),
+        let inspect = |path: &PathBuf| {
+            files::if_exists(self.find(path))
+                .map_err(|error| Error::storage("read", &self.root.join(path), &error))
         };
         paths.iter().map(inspect).collect()
     }

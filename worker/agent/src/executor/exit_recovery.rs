@@ -11,6 +11,7 @@ use std::{fs, io};
 use dagmar_environment::host::supervisor::{SupervisorMessage, UNREAD_FILE};
 use dagmar_environment::host::trial_records::{OpenTrial, with_path};
 use dagmar_environment::task::exported_variables;
+use dagmar_storage::files::if_exists;
 use dagmar_supervisor::protocol::{Event, ExitCause, Exited, OutputHeader, Started, unread_file};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::ids::Fence;
@@ -66,10 +67,8 @@ pub fn recover(
 /// Discards the exits from before a reboot, because the files of those trials may be lost.
 pub fn discard(config: &ExecutorConfig) -> io::Result<()> {
     let path = config.root.join(UNREAD_FILE);
-    match fs::remove_file(&path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(with_path(&path)),
-    }
+    if_exists(fs::remove_file(&path)).map_err(with_path(&path))?;
+    Ok(())
 }
 
 /// The trials whose starts and exits are in the file.

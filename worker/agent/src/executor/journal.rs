@@ -11,7 +11,7 @@ use std::{io, iter};
 
 use bincode::{Decode, Encode};
 use dagmar_proto::convert::{StartDecoder, StartEncoder};
-use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::files::{AtomicFile, Durability, if_exists};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::encoding;
 use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
@@ -64,11 +64,7 @@ pub struct Journal {
 
 /// Reads the trials of an earlier daemon. Entries after a damaged one are lost.
 pub fn read(path: &Path) -> io::Result<SortedMap<Fence, JournalEntry>> {
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
-        Err(error) => return Err(error),
-    };
+    let bytes = if_exists(fs::read(path))?.unwrap_or_default();
 
     let mut entries = SortedMap::new();
     let mut decoder = StartDecoder::default();

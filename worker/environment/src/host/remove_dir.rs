@@ -8,6 +8,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use std::{io, thread};
 
+use dagmar_storage::files::if_exists;
 use rustix::fs::{AtFlags, CWD, Dir, renameat, unlinkat};
 use rustix::io::Errno;
 use rustix::path::Arg;
@@ -63,6 +64,13 @@ pub fn remove_many(parent: &Path, name: &str) {
 /// Removes a file, or a directory with its content. Links are not followed.
 pub fn remove_all(path: &Path) -> io::Result<()> {
     remove_all_at(CWD, path)
+}
+
+/// Like [`remove_all`], for a path that need not exist, and whose remains only waste space.
+pub fn remove_or_warn(path: &Path) {
+    if let Err(error) = if_exists(remove_all(path)) {
+        tracing::warn!("cannot remove {}: {error}", path.display());
+    }
 }
 
 /// Like [`remove_all`], for an entry of an open directory.

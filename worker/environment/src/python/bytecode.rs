@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 use std::{fs, io};
 
+use dagmar_storage::files::if_exists;
 use dagmar_types::ids::Digest;
 use walkdir::WalkDir;
 
@@ -31,11 +32,8 @@ pub fn discard_since(directory: &Path, time: SystemTime) -> io::Result<()> {
             continue;
         }
         let modified = path.metadata().and_then(|metadata| metadata.modified());
-        if modified.is_ok_and(|modified| modified >= time)
-            && let Err(error) = fs::remove_file(path)
-            && error.kind() != io::ErrorKind::NotFound
-        {
-            return Err(error);
+        if modified.is_ok_and(|modified| modified >= time) {
+            if_exists(fs::remove_file(path))?;
         }
     }
     Ok(())

@@ -18,7 +18,7 @@ use dagmar_types::graph::Task;
 use dagmar_types::ids::RunNo;
 use tracing::warn;
 
-use crate::host::remove_dir::remove_all;
+use crate::host::remove_dir::{remove_all, remove_or_warn};
 use crate::host::run_as;
 
 /// The parent of the homes, in a tenant's directory.
@@ -48,9 +48,7 @@ impl RunHomes {
             for entry in fs::read_dir(&root).into_iter().flatten().flatten() {
                 // What a step leaves must not keep the worker from starting, or the other homes
                 // from being discarded. The removal is tried again when the home expires.
-                if let Err(error) = remove_all(&entry.path()) {
-                    warn!("cannot remove {}: {error}", entry.path().display());
-                }
+                remove_or_warn(&entry.path());
             }
             Ok(())
         });

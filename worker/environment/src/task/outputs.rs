@@ -31,7 +31,7 @@ use rustix::io::Errno;
 use super::exported_variables;
 use super::output_error::{BadOutput, OutputLocation};
 use crate::host::limits::OUTPUTS_MAX;
-use crate::host::remove_dir::remove_all;
+use crate::host::remove_dir::{remove_all, remove_or_warn};
 use crate::host::run_as;
 
 /// The character in front of typed lines, which no name of a parameter can have.
@@ -315,10 +315,8 @@ pub fn remove_report(output: &Path) {
 }
 
 fn remove_one(path: &Path) {
-    if files::remove_if_exists(path).is_err()
-        && let Err(error) = remove_all(path)
-    {
-        tracing::warn!("cannot remove {}: {error}", path.display());
+    if files::remove_if_exists(path).is_err() {
+        remove_or_warn(path);
     }
 }
 

@@ -21,7 +21,7 @@ use dagmar_types::parameter_kind::ParameterKind;
 use dagmar_types::project_path;
 use tracing::warn;
 
-use crate::host::remove_dir::remove_all;
+use crate::host::remove_dir::{remove_all, remove_or_warn};
 use crate::host::run_as;
 use crate::python::bytecode;
 use crate::python::virtual_environment::{
@@ -138,11 +138,9 @@ fn prepare_bytecode_dirs(library: &Path) -> io::Result<()> {
     }
 
     unsynced::once_per_boot(&bytecode::boot_marker(library), || {
-        for dir in dirs.iter().filter(|dir| dir.exists()) {
+        for dir in &dirs {
             // What a step leaves must not keep the worker from starting.
-            if let Err(error) = remove_all(dir) {
-                warn!("cannot remove {}: {error}", dir.display());
-            }
+            remove_or_warn(dir);
         }
         Ok(())
     })?;

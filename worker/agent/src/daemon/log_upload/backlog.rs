@@ -13,6 +13,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use dagmar_files::logs::segments::LogStore;
+use dagmar_storage::files::if_exists;
 use dagmar_storage::log_segments::{chunk, chunks_in, segment_path, segments_in};
 use dagmar_supervisor::sync::lock;
 use dagmar_types::collections::{SortedMap, SortedSet};
@@ -130,11 +131,8 @@ impl LogBacklog {
     /// The whole chunks from `offset` on that fit into one message.
     pub fn read(&self, segment: u32, offset: u64) -> io::Result<Vec<u8>> {
         let _files = self.lock_files();
-        match self.read_chunks(segment, offset) {
-            // The segment has just been stored through another coordinator, and deleted.
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-            result => result,
-        }
+        // The segment may just have been stored through another coordinator, and deleted.
+        Ok(if_exists(self.read_chunks(segment, offset))?.unwrap_or_default())
     }
 
     /// Adds the segments that are completely stored to `found`. Those that it has already are not

@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use dagmar_storage::files::if_exists;
 use dagmar_storage::package_files::script_lock;
 use dagmar_types::script_metadata;
 use serde::{Deserialize, Serialize};
@@ -58,10 +59,7 @@ impl Script {
         let metadata = script_metadata::extract(&read_text(path)?)
             .ok_or_else(|| io::Error::other("it has no `# /// script` header"))?;
         let mut header: Header = toml::from_str(&metadata).map_err(io::Error::other)?;
-        let lock = match read_text(&script_lock(path)) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => None,
-            lock => Some(lock?),
-        };
+        let lock = if_exists(read_text(&script_lock(path)))?;
 
         for dependency in &mut header.dependencies {
             if is_sdk(dependency) {
