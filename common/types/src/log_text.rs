@@ -30,7 +30,17 @@ pub struct LogText<B> {
     pub bytes: B,
 }
 
-impl LogText<&[u8]> {
+impl<'a> LogText<&'a [u8]> {
+    /// A text without a gap before it.
+    pub fn new(stream: LogStream, at: Option<WallTime>, bytes: &'a [u8]) -> Self {
+        LogText {
+            stream,
+            at,
+            omitted_bytes: 0,
+            bytes,
+        }
+    }
+
     /// The part after the first `skipped` bytes; None if nothing is left.
     pub fn skip(self, skipped: usize) -> Option<Self> {
         let bytes = self.bytes.get(skipped..).filter(|rest| !rest.is_empty())?;

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::AtomicBool;
 
 use dagmar_environment::host::{run_as, untrusted_files};
+use dagmar_environment::task::secrets::mask_text;
 use dagmar_leases::default_min_free_bytes;
 use dagmar_storage::credential_files::{is_credential, is_private_state};
 use dagmar_storage::disk_space::{Disk, Footprint};
@@ -62,10 +63,7 @@ impl Dropped {
 
     /// `.env (credentials), data.bin (over the limit of the run) and 2 more`
     fn text(&self, masks: Option<&Masks>) -> Option<String> {
-        let mut text = format_first_names(&self.named, self.count);
-        if let Some(masks) = masks {
-            text = masks.mask_str(&text);
-        }
+        let text = mask_text(masks, &format_first_names(&self.named, self.count));
         (self.count > 0).then(|| truncate_reason(&text).into())
     }
 }

@@ -22,6 +22,7 @@ use dagmar_environment::python::virtual_environment::{
 };
 use dagmar_environment::task::location::task_directory;
 use dagmar_environment::task::secret_cache::SecretCaches;
+use dagmar_environment::task::secrets::mask_text;
 use dagmar_storage::bucket::BucketReader;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::trace::FileHashes;
@@ -475,7 +476,6 @@ impl Workspaces {
             Err(_) if outcome.status != TrialStatus::Succeeded => outcome,
             Err(error) => {
                 let text = error_text("cannot store artifacts", &error);
-                let masked = ended.masks.as_ref().map(|masks| masks.mask_str(&text));
                 let metadata = MetadataFields {
                     environment: outcome.metadata.environment,
                     ..MetadataFields::default()
@@ -484,7 +484,7 @@ impl Workspaces {
                     status: TrialStatus::Failed(ExitReason::InvalidOutput),
                     outputs: Vec::new(),
                     metadata: metadata.into(),
-                    last_lines: masked.unwrap_or(text).into(),
+                    last_lines: mask_text(ended.masks.as_deref(), &text).into(),
                     ..outcome
                 }
             }
@@ -608,10 +608,7 @@ impl Workspaces {
         }
 
         // Steps share their inputs, so a change by another step may be why this one failed.
-        let mut text = single_line(&error);
-        if let Some(masks) = &ended.masks {
-            text = masks.mask_str(&text);
-        }
+        let text = mask_text(ended.masks.as_deref(), &single_line(&error));
         outcome.last_lines = format!("{}\n{text}", outcome.last_lines.trim_end())
             .trim_start()
             .into();
@@ -854,14 +851,10 @@ fn note_unstored_files(
         returned,
     };
     let summary = run_as::impersonate(|| unstored_files::summary(&ended.directory, stored));
-    let Some(mut note) = summary else {
+    let Some(note) = summary else {
         return;
     };
-
-    if let Some(masks) = &ended.masks {
-        note = masks.mask_str(&note);
-    }
-    outcome.metadata.unstored_files = Some(note.into());
+    outcome.metadata.unstored_files = Some(mask_text(ended.masks.as_deref(), &note).into());
     if !can_be_recorded(outcome, &ended.task) {
         outcome.metadata.unstored_files = None;
     }

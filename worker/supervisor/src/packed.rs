@@ -1,7 +1,7 @@
 //! Lists of NUL-terminated strings: the form in which arguments and environments are sent and
 //! passed to the kernel.
 
-use std::ffi::CStr;
+use std::ffi::{CStr, OsStr};
 
 use bincode::de::BorrowDecoder;
 use bincode::error::DecodeError;
@@ -14,6 +14,17 @@ pub struct PackedStrings(Vec<u8>);
 impl PackedStrings {
     pub fn new() -> Self {
         PackedStrings::default()
+    }
+
+    /// None if a word contains a NUL.
+    pub fn from_words(words: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Option<Self> {
+        let mut packed = PackedStrings::new();
+        for word in words {
+            if !packed.push(word.as_ref().as_encoded_bytes()) {
+                return None;
+            }
+        }
+        Some(packed)
     }
 
     pub fn clear(&mut self) {

@@ -224,12 +224,7 @@ pub fn placeholder_for(bytes: &[u8]) -> Option<Vec<u8>> {
         bytes: &b"\n"[..],
     });
     // This invalidates an unfinished line of metrics, so that it is not joined to a later one.
-    body.push(LogText {
-        stream: LogStream::Metrics,
-        at: None,
-        omitted_bytes: 0,
-        bytes: &b"\0\n"[..],
-    });
+    body.push(LogText::new(LogStream::Metrics, None, b"\0\n"));
     // Zeros read as records without any bytes, and a record that does not fit is ignored.
     body.bytes.resize(expected_len - HEADER_BYTES, 0);
     Some(envelope::seal(EnvelopeKind::LogChunk, VERSION, &body.bytes))

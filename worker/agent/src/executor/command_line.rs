@@ -136,17 +136,13 @@ impl CommandLine {
     }
 
     fn prefixed_with(self, prefix: &[impl AsRef<OsStr>]) -> Result<Self, InvalidCommand> {
-        let mut argv = PackedStrings::new();
-        for word in prefix {
-            if !argv.push(word.as_ref().as_bytes()) {
-                return Err(InvalidCommand);
-            }
-        }
-        for word in self.argv.view().iter() {
-            if !argv.push(word.to_bytes()) {
-                return Err(InvalidCommand);
-            }
-        }
+        let own = self
+            .argv
+            .view()
+            .iter()
+            .map(|word| OsStr::from_bytes(word.to_bytes()));
+        let words = prefix.iter().map(AsRef::as_ref).chain(own);
+        let argv = PackedStrings::from_words(words).ok_or(InvalidCommand)?;
         Ok(CommandLine { argv, ..self })
     }
 
@@ -227,11 +223,6 @@ fn script_command_line(script: &str, shell: &Shell, launch: TaskLaunch<'_>) -> O
 /// None if `argv` is empty or holds a NUL.
 fn pack(argv: &[impl AsRef<str>]) -> Option<CommandLine> {
     let program: &str = argv.first()?.as_ref();
-    let mut packed = PackedStrings::new();
-    for word in argv {
-        if !packed.push(word.as_ref().as_bytes()) {
-            return None;
-        }
-    }
+    let packed = PackedStrings::from_words(argv.iter().map(AsRef::<str>::as_ref))?;
     Some(CommandLine::new(packed, program.to_owned()))
 }

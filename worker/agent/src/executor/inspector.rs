@@ -257,12 +257,7 @@ impl RunningAttempt {
 fn append_curves(logs: &LogStore, curves: impl IntoIterator<Item = (Fence, String)>) {
     for (fence, lines) in curves {
         if !lines.is_empty() {
-            let text = LogText {
-                stream: LogStream::Usage,
-                at: None,
-                omitted_bytes: 0,
-                bytes: lines.as_bytes(),
-            };
+            let text = LogText::new(LogStream::Usage, None, lines.as_bytes());
             logs.append(fence, text);
         }
     }

@@ -330,12 +330,7 @@ impl Listener {
     }
 
     fn append_stderr(&self, fence: Fence, bytes: &[u8]) {
-        let text = LogText {
-            stream: LogStream::Stderr,
-            at: Some(clock::wall()),
-            omitted_bytes: 0,
-            bytes,
-        };
+        let text = LogText::new(LogStream::Stderr, Some(clock::wall()), bytes);
         self.shared.logs.append(fence, text);
     }
 
@@ -718,10 +713,7 @@ fn collect_outputs(running: &RunningTrial, append_to_log: &dyn Fn(&[u8])) -> Ver
             }
         }
         Err(error) => {
-            let mut message = error.to_string();
-            if let Some(masks) = &running.masks {
-                message = masks.mask_str(&message);
-            }
+            let message = secrets::mask_text(running.masks.as_ref(), &error.to_string());
             Verdict {
                 status: TrialStatus::Failed(ExitReason::InvalidOutput),
                 outputs: Vec::new(),

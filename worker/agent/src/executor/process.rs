@@ -223,13 +223,12 @@ impl TrialRunner {
         leftovers: SortedMap<Fence, OpenTrial>,
         adopted: SortedMap<Fence, ExitCause>,
     ) -> io::Result<Self> {
-        let mut packed_project = PackedStrings::new();
-        if !packed_project.push(config.directory.as_os_str().as_bytes()) {
-            return Err(io::Error::new(
+        let packed_project = PackedStrings::from_words([&config.directory]).ok_or_else(|| {
+            io::Error::new(
                 io::ErrorKind::InvalidInput,
                 "the directory name contains NUL",
-            ));
-        }
+            )
+        })?;
 
         let project = config.directory.clone();
         let python = config.install_python()?;
@@ -765,10 +764,7 @@ impl TrialRunner {
             Some(_) => base.to_owned(),
         };
 
-        let mut directory = PackedStrings::new();
-        directory
-            .push(path.as_os_str().as_bytes())
-            .then_some(directory)
+        PackedStrings::from_words([path])
     }
 
     /// The directory to which the working directory of a task is relative.
@@ -784,13 +780,9 @@ impl TrialRunner {
         let write_failed = |error| StartRefusal::write_failed("the lock files", &error);
         let file = pool_locks::create(directory, &pool).map_err(write_failed)?;
         let holder = format_step_reference(&start.name.run_id, &start.name.path);
-        let mut lock = PackedStrings::new();
-        let is_valid = lock.push(file.as_os_str().as_bytes()) && lock.push(holder.as_bytes());
-        if is_valid {
-            Ok(Some(lock))
-        } else {
-            Err(write_failed(io::ErrorKind::InvalidInput.into()))
-        }
+        let lock = PackedStrings::from_words([file.as_os_str(), holder.as_ref()]);
+        lock.map(Some)
+            .ok_or_else(|| write_failed(io::ErrorKind::InvalidInput.into()))
     }
 
     /// Sends TERM, then KILL after the grace period. The trials are reported as cancelled, or as

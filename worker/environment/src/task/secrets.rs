@@ -274,6 +274,10 @@ pub fn masked_value(masks: &Masks, value: &Value) -> Option<Value> {
     Some(python_objects::with_views(&masked))
 }
 
+pub fn mask_text(masks: Option<&Masks>, text: &str) -> String {
+    masks.map_or_else(|| text.to_owned(), |masks| masks.mask_str(text))
+}
+
 pub fn mask_path(masks: Option<&Masks>, path: &Path) -> PathBuf {
     let Some(masks) = masks else {
         return path.to_owned();

@@ -85,12 +85,9 @@ pub fn capture(logs: &LogStore, range: &LogRange, task: &Task) -> Result<Vec<u8>
 
     // The first text of the tail reports the size of the gap before it.
     for text in tail {
-        body.push(LogText {
-            stream: text.stream,
-            at: text.at,
-            omitted_bytes: text.omitted_bytes + std::mem::take(&mut omitted),
-            bytes: &text.bytes,
-        });
+        let mut kept = LogText::new(text.stream, text.at, &text.bytes);
+        kept.omitted_bytes = text.omitted_bytes + std::mem::take(&mut omitted);
+        body.push(kept);
     }
 
     let mut blob = Vec::new();

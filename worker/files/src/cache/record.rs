@@ -17,6 +17,7 @@ use dagmar_environment::local::attached;
 use dagmar_environment::task::homes::HOMES_DIR;
 use dagmar_environment::task::location::task_directory;
 use dagmar_environment::task::outputs::report_path;
+use dagmar_environment::task::secrets::mask_text;
 use dagmar_inputs::{FileView, traced_code};
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::BlobUse;
@@ -876,8 +877,7 @@ fn put_bytes(writer: &mut OutputWriter<'_>, bytes: Vec<u8>) -> Result<Digest, Er
 
 /// Masks and shortens a reason for the run log.
 fn display_reason(reason: &str, masks: Option<&Masks>) -> String {
-    let masked = masks.map(|masks| masks.mask_str(reason));
-    let text = masked.as_deref().unwrap_or(reason);
+    let text = mask_text(masks, reason);
     text.chars().take(REASON_CHARS_MAX).collect()
 }
 

@@ -17,6 +17,7 @@ use std::{io, thread};
 
 use dagmar_environment::host::error_text::error_text;
 use dagmar_environment::host::log_context::trial_span;
+use dagmar_environment::task::secrets::mask_text;
 use dagmar_storage::checkpoint::{CheckpointOwner, CheckpointVersion};
 use dagmar_storage::markers::MarkerDir;
 use dagmar_storage::tree::Tree;
@@ -194,10 +195,7 @@ impl Workspaces {
         };
         let Err(error) = finished else { return };
 
-        let mut text = error_text("cannot update the checkpoint", &error);
-        if let Some(masks) = masks {
-            text = masks.mask_str(&text);
-        }
+        let text = mask_text(masks, &error_text("cannot update the checkpoint", &error));
         warn!("{text}");
         if !has_succeeded {
             // The last line remains the step's own error.

@@ -194,12 +194,7 @@ impl MetricFile {
         }
 
         if !text.is_empty() {
-            let warning = LogText {
-                stream: LogStream::Stderr,
-                at: Some(clock::wall()),
-                omitted_bytes: 0,
-                bytes: text.as_bytes(),
-            };
+            let warning = LogText::new(LogStream::Stderr, Some(clock::wall()), text.as_bytes());
             logs.append(follower.fence, warning);
         }
     }

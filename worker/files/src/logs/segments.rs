@@ -183,35 +183,20 @@ impl LogStore {
         let repeated = usize::try_from(expected.saturating_sub(position)).unwrap_or(usize::MAX);
         if repeated == 0 {
             self.append(fence, text);
-        } else if repeated < text.bytes.len() {
-            self.append(
-                fence,
-                LogText {
-                    omitted_bytes: 0,
-                    bytes: &text.bytes[repeated..],
-                    ..text
-                },
-            );
+        } else if let Some(new) = text.skip(repeated) {
+            self.append(fence, new);
         }
     }
 
     /// Appends metrics at `position`, counted in their own bytes. Duplicates are skipped: the next
     /// daemon reads the metrics of an attempt from their start.
     pub fn append_metrics(&self, fence: Fence, position: u64, bytes: &[u8]) {
-        let Some(known) = lock(&self.inner)
-            .attempts
-            .get(&fence)
-            .map(|attempt| attempt.metric_bytes)
-        else {
-            return;
+        let known = match lock(&self.inner).attempts.get(&fence) {
+            Some(attempt) => attempt.metric_bytes,
+            None => return,
         };
         let repeated = usize::try_from(known.saturating_sub(position)).unwrap_or(usize::MAX);
-        let text = LogText {
-            stream: LogStream::Metrics,
-            at: None,
-            omitted_bytes: 0,
-            bytes,
-        };
+        let text = LogText::new(LogStream::Metrics, None, bytes);
         if let Some(new) = text.skip(repeated) {
             self.append(fence, new);
         }
@@ -367,11 +352,10 @@ impl Attempt {
     fn new(namespace: &Namespace, fence: Fence) -> Self {
         let namespace = namespace.clone();
         let body = ChunkBuilder::new(&LogOwner { namespace, fence });
-        let chunks = Vec::new();
         Attempt {
             body,
             segment: None,
-            chunks,
+            chunks: Vec::new(),
             stored: 0,
             dropped: 0,
             metric_bytes: 0,
@@ -386,25 +370,18 @@ impl Attempt {
 
     fn location(&self, dropped: u64) -> Option<LogRange> {
         let dropped = self.dropped + dropped;
-        let (Some(segment), Some(first), Some(last)) =
-            (self.segment, self.chunks.first(), self.chunks.last())
-        else {
-            return (dropped > 0).then(|| LogRange {
-                fence: self.body.fence(),
-                dropped_bytes: dropped,
-                ..LogRange::default()
-            });
-        };
-
-        let length = last.offset + u64::from(last.length) - first.offset;
-        Some(LogRange {
+        let mut range = LogRange {
             fence: self.body.fence(),
-            segment,
-            offset: first.offset,
-            length,
             dropped_bytes: dropped,
             ..LogRange::default()
-        })
+        };
+        let (Some(first), Some(last)) = (self.chunks.first(), self.chunks.last()) else {
+            return (dropped > 0).then_some(range);
+        };
+        range.segment = self.segment?;
+        range.offset = first.offset;
+        range.length = last.offset + u64::from(last.length) - first.offset;
+        Some(range)
     }
 }
 
@@ -692,13 +669,11 @@ impl LiveLogPage {
 
 fn last_removed(directory: &Path) -> io::Result<u32> {
     let path = directory.join(LAST_REMOVED_FILE);
-    match fs::read_to_string(&path) {
-        Ok(text) => text
-            .parse()
-            .map_err(|error| io::Error::other(format!("{} is damaged: {error}", path.display()))),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        Err(error) => Err(error),
-    }
+    let Some(text) = dagmar_storage::files::if_exists(fs::read_to_string(&path))? else {
+        return Ok(0);
+    };
+    text.parse()
+        .map_err(|error| io::Error::other(format!("{} is damaged: {error}", path.display())))
 }
 
 fn note_removed(directory: &Path, number: u32) -> io::Result<()> {
