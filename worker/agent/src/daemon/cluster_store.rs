@@ -53,40 +53,11 @@ pub struct ClusterStore {
 #[derive(Clone)]
 struct KnownStore {
     description: v1::GetStoreResponse,
-    route: Route,
-}
-
-/// How the content of blobs travels between this host and the cluster's store.
-#[derive(Clone)]
-enum Route {
-    Direct(SharedStore),
-    /// The cluster has no shared store, or this host cannot use it by itself. The coordinator then
-    /// signs URLs for the transfers, or carries the bytes.
-    ThroughCoordinator {
-        since: Instant,
-    },
-}
-
-impl Route {
-    fn through_coordinator() -> Route {
-        Route::ThroughCoordinator {
-            since: Instant::now(),
-        }
-    }
-
-    fn has_expired(&self) -> bool {
-        match self {
-            Route::Direct(_) => false,
-            Route::ThroughCoordinator { since } => since.elapsed() >= RETRY_AFTER,
-        }
-    }
-
-    fn into_shared_store(self) -> Option<SharedStore> {
-        match self {
-            Route::Direct(store) => Some(store),
-            Route::ThroughCoordinator { .. } => None,
-        }
-    }
+    /// None if the cluster has no shared store, or this host cannot use it by itself. The
+    /// coordinator then signs URLs for the transfers, or carries the bytes.
+    direct: Option<SharedStore>,
+    /// When `direct` was decided.
+    since: Instant,
 }
 
 impl ClusterStore {
@@ -147,9 +118,8 @@ impl ClusterStore {
 
     /// The result of the last [`current_store`](Self::current_store), while it is fresh.
     fn known_store(&self) -> Option<KnownStore> {
-        lock(&self.known)
-            .clone()
-            .filter(|known| !known.route.has_expired())
+        let known = lock(&self.known).clone();
+        known.filter(|known| known.direct.is_some() || known.since.elapsed() < RETRY_AFTER)
     }
 
     /// The shared store, if there is one and this host can use it. The coordinator is asked,
@@ -159,7 +129,7 @@ impl ClusterStore {
         // need not ask whether it has changed.
         if self
             .known_store()
-            .is_some_and(|known| matches!(known.route, Route::ThroughCoordinator { .. }))
+            .is_some_and(|known| known.direct.is_none())
         {
             return Ok(None);
         }
@@ -171,7 +141,7 @@ impl ClusterStore {
         if let Some(known) = self.known_store()
             && known.description == description
         {
-            return Ok(known.route.into_shared_store());
+            return Ok(known.direct);
         }
 
         check_is_private(&description.url)?;
@@ -179,28 +149,21 @@ impl ClusterStore {
         let Ok(_choosing) = self.choosing.try_lock() else {
             return Ok(None);
         };
-        let route = self.choose_route(&description).await;
-        *lock(&self.known) = Some(KnownStore {
-            description,
-            route: route.clone(),
-        });
-        Ok(route.into_shared_store())
-    }
-
-    async fn choose_route(&self, description: &v1::GetStoreResponse) -> Route {
-        if description.url.is_empty() {
-            return Route::through_coordinator();
-        }
-        match open(description).await {
-            Ok(store) => Route::Direct(store.for_namespace(&self.namespace)),
-            Err(error) => {
+        let mut direct = None;
+        if !description.url.is_empty() {
+            match open(&description).await {
+                Ok(store) => direct = Some(store.for_namespace(&self.namespace)),
                 // Having no credentials is the recommended setup, so it is mentioned only once.
-                if lock(&self.known).is_none() {
-                    warn_fallback(&error);
-                }
-                Route::through_coordinator()
+                Err(error) if lock(&self.known).is_none() => warn_fallback(&error),
+                Err(_) => {}
             }
         }
+        *lock(&self.known) = Some(KnownStore {
+            description,
+            direct: direct.clone(),
+            since: Instant::now(),
+        });
+        Ok(direct)
     }
 
     /// Finishes a transfer without this host's credentials, unless `direct`, the result of a try
@@ -220,7 +183,8 @@ impl ClusterStore {
         // The store works, so the fault is on this host. Its credentials may have expired.
         warn_fallback(&error);
         if let Some(known) = lock(&self.known).as_mut() {
-            known.route = Route::through_coordinator();
+            known.direct = None;
+            known.since = Instant::now();
         }
         Ok(())
     }
@@ -283,9 +247,7 @@ impl RemoteStore for ClusterStore {
             || Vec::from_iter(blobs.iter().copied().filter(|blob| !local.contains(*blob)));
         // Try the known store without asking the coordinator whether it is still current. Blobs are
         // named by their content, so even an outdated store cannot return a wrong one.
-        let known = self
-            .known_store()
-            .and_then(|known| known.route.into_shared_store());
+        let known = self.known_store().and_then(|known| known.direct);
         let mut failure = None;
         if let Some(shared) = &known {
             let fetched = tasks::block_on(&self.runtime, shared.fetch(local, blobs));

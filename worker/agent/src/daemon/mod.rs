@@ -183,7 +183,22 @@ pub fn run(arguments: WorkerArguments) -> Result<(), Error> {
 
     // The coordinator may be down for long, and systemd would restart a service that waits for it.
     systemd::ready(format_args!("connecting to {join}"));
-    let daemon = Daemon::new(&arguments, driver, logs, fault_sender, health, monitor);
+    let daemon = Daemon {
+        driver,
+        logs,
+        lease_stream: None,
+        host_fault: None,
+        fault_sender,
+        retirement: Retirement::new(
+            clock::boot(),
+            arguments.exit_when_idle,
+            arguments.max_lifetime,
+        ),
+        eviction: Eviction::new(arguments.stop_timeout),
+        drain_timeout: arguments.drain_timeout,
+        health,
+        monitor,
+    };
     let result = daemon.serve(&inputs);
     runtime.shutdown_background();
     result
@@ -301,33 +316,6 @@ struct Daemon {
 }
 
 impl Daemon {
-    fn new(
-        arguments: &WorkerArguments,
-        driver: WorkerDriver,
-        logs: Arc<LogBacklog>,
-        fault_sender: watch::Sender<Option<String>>,
-        health: HealthCheck,
-        monitor: Monitor,
-    ) -> Daemon {
-        let retirement = Retirement::new(
-            clock::boot(),
-            arguments.exit_when_idle,
-            arguments.max_lifetime,
-        );
-        Daemon {
-            driver,
-            logs,
-            lease_stream: None,
-            host_fault: None,
-            fault_sender,
-            retirement,
-            eviction: Eviction::new(arguments.stop_timeout),
-            drain_timeout: arguments.drain_timeout,
-            health,
-            monitor,
-        }
-    }
-
     fn serve(mut self, events: &Receiver<DaemonEvent>) -> Result<(), Error> {
         let mut outputs = Vec::new();
         loop {

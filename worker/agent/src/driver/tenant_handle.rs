@@ -16,7 +16,7 @@ use super::mailbox::{Mailbox, Request};
 /// Delays are counted in checks, so that a pause of the whole process is not held against a tenant.
 pub(super) const CHECK_INTERVAL: Span = Span::from_secs(1);
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) enum Phase {
     /// The tenant takes over from an earlier daemon, and the first hello waits for that.
     Adopting,
@@ -24,11 +24,13 @@ pub(super) enum Phase {
     /// trials run.
     AdoptingLate,
     /// The tenant starts for its first trial.
+    #[default]
     Starting,
     Running,
     Exited,
 }
 
+#[derive(Default)]
 pub(super) struct TenantHandle {
     pub(crate) mailbox: Arc<Mailbox>,
     pub(crate) phase: Phase,
@@ -60,18 +62,7 @@ impl TenantHandle {
         TenantHandle {
             mailbox,
             phase,
-            open: SortedSet::new(),
-            stopping: SortedSet::new(),
-            fault: None,
-            transfer_stall: None,
-            cache_share: None,
-            memory_share: None,
-            is_evicting: false,
-            has_mail: false,
-            last_turn: 0,
-            silent_checks: 0,
-            overdue_checks: 0,
-            idle_checks: 0,
+            ..TenantHandle::default()
         }
     }
 

@@ -406,7 +406,7 @@ impl Listener {
         let failed = matches!(verdict.status, TrialStatus::Failed(_));
         running.metrics.summarize(
             logs,
-            &running.returns,
+            &running.task.returns,
             &verdict.outputs,
             &mut verdict.metadata,
         );
@@ -484,38 +484,25 @@ impl Listener {
         };
         let _span = running.span.enter();
         self.close_log(fence);
-        let program = &running.program;
         let error = Errno::from_raw_os_error(errno);
-        let text = match (stage, error) {
-            (SpawnStage::Program, Errno::NOENT) => format!(
-                "cannot start `{program}`: program not found; check that it is installed and in \
-                 PATH"
-            ),
-            (SpawnStage::Program, Errno::ACCESS) => {
-                format!("cannot start `{program}`: not an executable file; try `chmod +x`")
+        let reason = match (stage, error) {
+            (SpawnStage::Program, Errno::NOENT) => {
+                "program not found; check that it is installed and in PATH".to_owned()
             }
-            (SpawnStage::Program, Errno::TOOBIG) => format!(
-                "cannot start `{program}`: the command and its environment exceed the system's \
-                 size limit; move long scripts to a file"
-            ),
-            (SpawnStage::Program, _) => format!("cannot start `{program}`: {error}"),
+            (SpawnStage::Program, Errno::ACCESS) => "not an executable file; try `chmod +x`".into(),
+            (SpawnStage::Program, Errno::TOOBIG) => "the command and its environment exceed the \
+                system's size limit; move long scripts to a file"
+                .to_owned(),
+            (SpawnStage::Program, _) => error.to_string(),
             (SpawnStage::Directory, _) => {
                 let directory = running.directory.display();
-                format!(
-                    "cannot start `{program}`: cannot enter the working directory {directory}: \
-                     {error}"
-                )
+                format!("cannot enter the working directory {directory}: {error}")
             }
-            (SpawnStage::Guard, _) => {
-                format!("cannot start `{program}`: cannot start its guard process: {error}")
-            }
-            (SpawnStage::Lock, _) => {
-                format!("cannot start `{program}`: cannot lock the step's pool or mutex: {error}")
-            }
-            (SpawnStage::Pipes, _) => {
-                format!("cannot start `{program}`: cannot create pipes for its output: {error}")
-            }
+            (SpawnStage::Guard, _) => format!("cannot start its guard process: {error}"),
+            (SpawnStage::Lock, _) => format!("cannot lock the step's pool or mutex: {error}"),
+            (SpawnStage::Pipes, _) => format!("cannot create pipes for its output: {error}"),
         };
+        let text = format!("cannot start `{}`: {reason}", running.program);
 
         if is_host_fault(error) {
             running.remove_outputs();
@@ -689,7 +676,7 @@ fn collect_outputs(running: &RunningTrial, append_to_log: &dyn Fn(&[u8])) -> Ver
     let collected = outputs::collect(
         &running.output,
         parameters,
-        &running.returns,
+        &running.task.returns,
         &running.kinds,
     );
     match collected {

@@ -84,25 +84,13 @@ pub struct TrialRunner {
     _backlog: BacklogGuard,
     pub(crate) supervisor: SupervisorClient,
     shared: Arc<Shared>,
-    project: PathBuf,
-    /// `project` in the form in which it is sent to the supervisor.
+    config: ExecutorConfig,
+    /// The directory of the project, in the form in which it is sent to the supervisor.
     packed_project: PackedStrings,
     python: PythonSdk,
-    containers: ContainerAccess,
     container_program: ProgramInstaller,
     /// The environment of the worker, for secrets.
     environment: Vec<(OsString, OsString)>,
-    secret_caches: Arc<SecretCaches>,
-    /// Code that needs both locks must lock the trials in `shared` first.
-    residents: Arc<Mutex<Residents>>,
-    gpu_claims: GpuClaims,
-    attempts: Option<Attempts>,
-    homes: Option<Arc<RunHomes>>,
-    mutexes: Option<PathBuf>,
-    terminal: Option<PathBuf>,
-    namespace: Namespace,
-    grace_us: u64,
-    outlives_daemon: bool,
     leftovers: SortedMap<Fence, OpenTrial>,
     /// Trials adopted from an earlier daemon.
     adopted: SortedMap<Fence, ExitCause>,
@@ -189,12 +177,7 @@ impl TrialRunner {
 
         // The processes that held GPUs are gone.
         config.gpu_claims.clear();
-        let shared = Shared::new(
-            trials,
-            logs,
-            config.inspector.clone(),
-            config.limits.clone(),
-        );
+        let shared = Shared::new(trials, logs, config);
         let mut listener = Listener::new(shared.clone());
         // This must precede the start of the supervisor, which replaces the file of unread events.
         exit_recovery::recover(config, &starts, &mut leftovers.open, &shared, &mut listener);
@@ -230,7 +213,6 @@ impl TrialRunner {
             )
         })?;
 
-        let project = config.directory.clone();
         let python = config.install_python()?;
         if let Some(limits) = &shared.limits {
             limits.share_with(&supervisor);
@@ -243,22 +225,11 @@ impl TrialRunner {
             _backlog: BacklogGuard(shared.backlog.clone()),
             supervisor,
             shared,
-            project,
+            config: config.clone(),
             packed_project,
             python,
-            containers: config.containers.clone(),
             container_program: ProgramInstaller::new(&config.root),
             environment: config.secret_variables(),
-            secret_caches: config.secret_caches.clone(),
-            residents: config.residents.clone(),
-            gpu_claims: config.gpu_claims.clone(),
-            attempts: config.attempts.clone(),
-            homes: config.homes.clone(),
-            mutexes: config.mutexes.clone(),
-            terminal: config.terminal.clone(),
-            namespace: config.namespace.clone(),
-            grace_us: config.grace.0,
-            outlives_daemon: config.outlives_daemon(),
             leftovers,
             adopted,
             deadline_us: AtomicU64::new(0),
@@ -284,7 +255,7 @@ impl TrialRunner {
             trials.records.acknowledged(*fence);
             trials.journal.remove(*fence);
         }
-        if self.outlives_daemon {
+        if self.config.outlives_daemon() {
             self.send_all(
                 fences
                     .iter()
@@ -380,7 +351,7 @@ impl TrialRunner {
             spawns.clear();
         } else {
             for fence in requested.iter() {
-                self.shared.logs.start(&self.namespace, *fence);
+                self.shared.logs.start(&self.config.namespace, *fence);
             }
         }
 
@@ -450,7 +421,12 @@ impl TrialRunner {
         resident_trials::push_requests(start, reservation.resident, spawns);
         self.push_spawn(&plan, &environment, spawns);
 
-        trials.records.requested(fence, recorded_trial(start));
+        let recorded = RecordedTrial {
+            run: start.name.run,
+            path: start.name.path.clone(),
+            cpu_millis: cpu_share(&start.task),
+        };
+        trials.records.requested(fence, recorded);
         let running = RunningTrial {
             span: span.clone(),
             metrics: Arc::new(MetricFile::new(fence, &environment.output, masks.clone())),
@@ -460,7 +436,6 @@ impl TrialRunner {
                 .line
                 .collects_exports
                 .then(|| given_parameters(start, reservation.attempt.as_deref())),
-            returns: start.task.returns.clone(),
             masks,
             kinds: Arc::clone(&start.kinds),
             program: plan.line.program,
@@ -487,9 +462,13 @@ impl TrialRunner {
         command: &TaskCommand,
         workspace: Option<&'a Workspace>,
     ) -> Result<SpawnPlan<'a>, StartRefusal> {
-        let access = self.containers.select(&start.task).map_err(|error| {
-            StartRefusal::permanent(start.fence, single_line(&error), Errno::INVAL)
-        })?;
+        let access = self
+            .config
+            .containers
+            .select(&start.task)
+            .map_err(|error| {
+                StartRefusal::permanent(start.fence, single_line(&error), Errno::INVAL)
+            })?;
         let tracer_report = self.prepare_tracer_report(trials, start);
         let line =
             self.command_line_for(start, command, workspace, &access, tracer_report.as_deref())?;
@@ -508,16 +487,17 @@ impl TrialRunner {
         plan: &SpawnPlan<'_>,
     ) -> Result<(TaskSecrets, Option<Masks>), StartRefusal> {
         let start = plan.start;
-        let roots = [plan.project, &self.project];
-        let secret_cache = self.secret_caches.for_trial(start);
+        let roots = [plan.project, &self.config.directory];
+        let secret_cache = self.config.secret_caches.for_trial(start);
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
             .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::NOKEY))?;
 
         // The memory is freed when other trials end, so this is no failure of the step.
-        if !self.secret_caches.has_room_for_masks(&secrets) {
+        if !self.config.secret_caches.has_room_for_masks(&secrets) {
             return Err(StartRefusal::Returned);
         }
         let masks = self
+            .config
             .secret_caches
             .masks(&secrets)
             .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::TOOBIG))?;
@@ -530,6 +510,7 @@ impl TrialRunner {
 
         let mut attempt_variables = Variables::default();
         let attempt = self
+            .config
             .attempts
             .as_ref()
             .map(|attempts| attempts.begin(start, &mut attempt_variables))
@@ -537,7 +518,10 @@ impl TrialRunner {
             .map_err(|error| StartRefusal::write_failed("the scratch directories", &error))?;
         self.add_python_environment(attempt.as_deref(), plan, &mut attempt_variables);
 
-        let home = self.acquire_home(start)?;
+        let homes = self.config.homes.as_ref();
+        let home = homes.map(|homes| homes.acquire(start.name.run)).transpose();
+        let home =
+            home.map_err(|error| StartRefusal::write_failed("the home directories", &error))?;
         let home_variables = match &home {
             Some(home) => home.variables(&start.task),
             None => Vec::new(),
@@ -617,7 +601,7 @@ impl TrialRunner {
         environment: &TrialEnvironment,
         spawns: &mut RequestBatch,
     ) -> Option<StepKey> {
-        if self.terminal.is_some() {
+        if self.config.terminal.is_some() {
             return None;
         }
 
@@ -661,21 +645,12 @@ impl TrialRunner {
             directory: directory.as_ref().unwrap_or(&self.packed_project).view(),
             argv: plan.line.argv.view(),
             time_limit_us: task.time_limit.map(|limit| limit.0),
-            grace_us: self.grace_us,
+            grace_us: self.config.grace.0,
             output_max: LOG_BYTES_MAX,
             exclusive: task.guarantees.exclusive,
             cpu_millis: queued_cpu_millis(plan.start),
             limits: self.shared.limits_of(task),
         }));
-    }
-
-    fn acquire_home(&self, start: &StartTrial) -> Result<Option<Arc<RunHome>>, StartRefusal> {
-        let home = self
-            .homes
-            .as_ref()
-            .map(|homes| homes.acquire(start.name.run))
-            .transpose();
-        home.map_err(|error| StartRefusal::write_failed("the home directories", &error))
     }
 
     /// Starts to record a trial's environment, and points editable packages to its project.
@@ -690,7 +665,7 @@ impl TrialRunner {
         if managed.is_some_and(|managed| managed.links_project) {
             variables.set(EDITABLE_ROOT, project.as_os_str().as_bytes());
         }
-        if let Some(attempts) = &self.attempts
+        if let Some(attempts) = &self.config.attempts
             && let Some(attempt) = attempt
         {
             attempts.record_environment(attempt, &plan.line.program, managed, project, variables);
@@ -703,7 +678,10 @@ impl TrialRunner {
         let task = &start.task;
         // A step on a terminal is not traced, because its debugger may need ptrace. Neither is
         // that of a plugin, which may run on a host whose files this worker cannot check.
-        if !task.is_traced() || task.environment.executor.is_some() || self.terminal.is_some() {
+        if !task.is_traced()
+            || task.environment.executor.is_some()
+            || self.config.terminal.is_some()
+        {
             return None;
         }
         let output = trials.environments.output_path(start.name.run, start.fence);
@@ -723,14 +701,14 @@ impl TrialRunner {
         let task = &start.task;
         let python = &self.python;
         let project = self.base_dir(workspace);
-        let terminal = self.terminal.as_deref();
+        let terminal = self.config.terminal.as_deref();
         let environment = workspace.map_or_else(|| python.environment(task), Workspace::python);
         let program = if task.environment.container.is_some() {
             self.container_program.get()
         } else {
             None
         };
-        let gpus = self.gpu_claims.allocated_to(start.fence);
+        let gpus = self.config.gpu_claims.allocated_to(start.fence);
         let launch = TaskLaunch {
             gpus: &gpus,
             name: &start.name,
@@ -769,12 +747,12 @@ impl TrialRunner {
 
     /// The directory to which the working directory of a task is relative.
     fn base_dir<'a>(&'a self, workspace: Option<&'a Workspace>) -> &'a Path {
-        workspace.map_or(&self.project, Workspace::path)
+        workspace.map_or(&self.config.directory, Workspace::path)
     }
 
     /// The lock that the supervisor must hold for a trial with a pool or a mutex: its path and its holder.
     fn pool_lock(&self, start: &StartTrial) -> Result<Option<PackedStrings>, StartRefusal> {
-        let (Some(directory), Some(pool)) = (&self.mutexes, PoolId::of(&start.task)) else {
+        let (Some(directory), Some(pool)) = (&self.config.mutexes, PoolId::of(&start.task)) else {
             return Ok(None);
         };
         let write_failed = |error| StartRefusal::write_failed("the lock files", &error);
@@ -788,7 +766,7 @@ impl TrialRunner {
     /// Sends TERM, then KILL after the grace period. The trials are reported as cancelled, or as
     /// returned if they never started.
     pub fn cancel(&self, fences: &[Fence]) {
-        self.terminate(fences, self.grace_us);
+        self.terminate(fences, self.config.grace.0);
     }
 
     /// Like [`cancel`](Self::cancel), with another grace period.
@@ -837,6 +815,7 @@ impl TrialRunner {
     /// Lets other trials use the CPUs of one that waits for them, or ends that.
     pub fn set_waiting(&self, fence: Fence, is_waiting: bool) {
         let Some(attempt) = self
+            .config
             .attempts
             .as_ref()
             .and_then(|attempts| attempts.get(fence))
@@ -871,7 +850,7 @@ impl TrialRunner {
         };
         self.send_all([Request::SetGrace {
             fence: fence.0,
-            grace_us: cleanup_us + self.grace_us,
+            grace_us: cleanup_us + self.config.grace.0,
         }]);
     }
 
@@ -914,7 +893,7 @@ impl TrialRunner {
     /// Stops all tasks and the supervisor, and waits for their end.
     pub fn shut_down(&self) {
         self.shared.backlog.close();
-        self.supervisor.shut_down(Span(self.grace_us).as_std());
+        self.supervisor.shut_down(self.config.grace.as_std());
     }
 
     fn send_all<'a>(&self, requests: impl IntoIterator<Item = Request<'a>>) {
@@ -969,15 +948,6 @@ fn queued_cpu_millis(start: &StartTrial) -> u32 {
 
 fn given_parameters(start: &StartTrial, attempt: Option<&Attempt>) -> Scope {
     attempt.map_or_else(|| start.scope.clone(), Attempt::given_parameters)
-}
-
-fn recorded_trial(start: &StartTrial) -> RecordedTrial {
-    let cpu_millis = cpu_share(&start.task);
-    RecordedTrial {
-        run: start.name.run,
-        path: start.name.path.clone(),
-        cpu_millis,
-    }
 }
 
 /// Adds the request that makes a trial keep to the rate of its pool on a cluster.

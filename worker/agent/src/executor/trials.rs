@@ -36,6 +36,7 @@ use super::gpus::GpuAllocator;
 use super::inspector::Inspector;
 use super::journal::{Allocation, Journal, JournalEntry};
 use super::oom_detector::OomDetector;
+use super::process::ExecutorConfig;
 
 /// How often the metrics of running trials are copied to their logs.
 const METRICS_POLL_INTERVAL: Duration = Duration::from_millis(200);
@@ -107,8 +108,6 @@ pub(super) struct RunningTrial {
     pub(super) output: PathBuf,
     /// The parameters given to a script whose exports are collected; None for other commands.
     pub(super) parameters: Option<Scope>,
-    /// The values that the task declares it returns.
-    pub(super) returns: Vec<Return>,
     pub(super) kinds: Arc<ParameterKinds>,
     /// Masks the secrets in what the task publishes.
     pub(super) masks: Option<Masks>,
@@ -202,18 +201,14 @@ impl RunningTrial {
 }
 
 impl Shared {
-    pub(super) fn new(
-        trials: Trials,
-        logs: Arc<LogStore>,
-        inspector: Arc<Inspector>,
-        limits: Option<StepLimits>,
-    ) -> Arc<Self> {
+    pub(super) fn new(trials: Trials, logs: Arc<LogStore>, config: &ExecutorConfig) -> Arc<Self> {
+        let limits = config.limits.clone();
         let oom = OomDetector::detect(limits.as_ref().and_then(|limits| limits.cgroups.as_ref()));
         let backlog = Arc::default();
         let shared = Arc::new(Shared {
             trials: Mutex::new(trials),
             logs,
-            inspector,
+            inspector: config.inspector.clone(),
             supervisor_pid: OnceLock::new(),
             backlog,
             oom,

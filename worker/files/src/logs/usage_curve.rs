@@ -17,6 +17,7 @@ const POINTS_MIN: usize = 2;
 /// How long points are collected. A step that prints nothing then causes few uploads.
 const BATCH_INTERVAL: Span = Span::from_secs(60);
 
+#[derive(Default)]
 pub struct UsageCurve {
     started_at: WallTime,
     /// The samples since the last point.
@@ -43,11 +44,9 @@ impl UsageCurve {
     pub fn new(started_at: WallTime) -> Self {
         UsageCurve {
             started_at,
-            open: OpenPoint::default(),
             last_point_at: started_at,
-            point_count: 0,
-            lines: String::new(),
             taken_at: started_at,
+            ..UsageCurve::default()
         }
     }
 

@@ -7,6 +7,7 @@ use dagmar_types::graph::WHOLE_GPU;
 use dagmar_types::time::WallTime;
 use dagmar_types::usage::{CurrentGpuUsage, GpuUsage};
 
+#[derive(Default)]
 pub struct GpuMeter {
     monitor: Arc<GpuMonitor>,
     names: Vec<String>,
@@ -36,10 +37,7 @@ impl GpuMeter {
             requested_millis,
             pid,
             counted_until: started_at,
-            latest: None,
-            utilization_sum: 0,
-            utilization_count: 0,
-            peak_memory: 0,
+            ..GpuMeter::default()
         }
     }
 

@@ -55,7 +55,10 @@ impl TrialRunner {
     ) -> io::Result<Self> {
         let records = config.root.join(trial_records::FILE);
         let leftovers = Leftovers::read(&records).map_err(trial_records::with_path(&records))?;
-        let runner = if let Some(adoptable) = connect_to_supervisor(&leftovers, config, cpu_millis)
+        // The mark is the random ID of the earlier supervisor. There is none after a reboot.
+        let runner = if let Some(mark) = leftovers.mark().cloned()
+            && let Ok(adoptable) =
+                SupervisorClient::connect(mark, cpu_millis, &config.on_disconnect)
         {
             adopt(config, logs, leftovers, adoptable, stages, report)?
         } else {
@@ -108,17 +111,6 @@ impl TrialRunner {
     }
 }
 
-/// Connects to the supervisor of the earlier daemon, if it is still there.
-fn connect_to_supervisor(
-    leftovers: &Leftovers,
-    config: &ExecutorConfig,
-    cpu_millis: u32,
-) -> Option<AdoptableSupervisor> {
-    // The mark is the random ID of that supervisor. There is none after a reboot.
-    let mark = leftovers.mark()?.clone();
-    SupervisorClient::connect(mark, cpu_millis, &config.on_disconnect).ok()
-}
-
 /// Builds a runner around an existing supervisor, with all open trials that have no outcome yet.
 fn adopt(
     config: &ExecutorConfig,
@@ -131,7 +123,8 @@ fn adopt(
     add_unrecorded_processes(&mut leftovers.open, &adoptable.tasks);
     let journal_path = config.root.join(journal::FILE);
     let mut starts = journal::read(&journal_path)?;
-    let listed = stop_causes(&adoptable.tasks);
+    let tasks = adoptable.tasks.iter();
+    let listed = SortedMap::from_iter(tasks.map(|task| (Fence(task.fence), task.cause)));
     let adopted = unfinished_trials(&leftovers.open, &listed);
     starts.retain(|fence, _| adopted.contains_key(fence));
     info!(
@@ -144,7 +137,8 @@ fn adopt(
     let mut first_requests = RequestBatch::default();
     let python = config.install_python()?;
     let environments = config.environments(&python, &mut first_requests);
-    let gpus = restore_gpus(config, &starts);
+    config.gpu_claims.restore(starts.values());
+    let gpus = config.gpu_allocator();
     let mut running = HashMap::new();
     for &fence in adopted.keys() {
         let trial = &leftovers.open[&fence];
@@ -178,12 +172,7 @@ fn adopt(
         unconfirmed,
         ..Trials::new(environments, records, journal, gpus)
     };
-    let shared = Shared::new(
-        trials,
-        logs,
-        config.inspector.clone(),
-        config.limits.clone(),
-    );
+    let shared = Shared::new(trials, logs, config);
     let supervisor = adoptable.adopt(Listener::new(shared.clone()).forward_to(report))?;
 
     // We ask for the list again, because the supervisor answers only after it has sent all exits
@@ -207,14 +196,6 @@ fn resume_logs(
     logs.resume(namespace, fences, first_segment.unwrap_or(u32::MAX))
 }
 
-/// For each listed trial, why the supervisor is stopping it, or `Natural` if it is not.
-fn stop_causes(tasks: &[ListedTask]) -> SortedMap<Fence, ExitCause> {
-    tasks
-        .iter()
-        .map(|task| (Fence(task.fence), task.cause))
-        .collect()
-}
-
 /// The trials without an outcome, each with the cause for which it is being stopped, or `Natural`.
 fn unfinished_trials(
     open: &SortedMap<Fence, OpenTrial>,
@@ -227,12 +208,6 @@ fn unfinished_trials(
             (*fence, cause)
         })
         .collect()
-}
-
-/// Returns an allocator in which the GPUs of the adopted trials are already taken.
-fn restore_gpus(config: &ExecutorConfig, starts: &SortedMap<Fence, JournalEntry>) -> GpuAllocator {
-    config.gpu_claims.restore(starts.values());
-    config.gpu_allocator()
 }
 
 /// Rebuilds one trial, including its workspace and its start time.
@@ -328,7 +303,6 @@ pub(crate) fn restore_running(
     RunningTrial {
         span: span.clone(),
         parameters,
-        returns: task.returns.clone(),
         kinds: start.kinds.clone(),
         program: program_of(task),
         task: task.clone(),
@@ -355,7 +329,6 @@ fn trial_without_task(
         workspace,
         scope_key: ScopeKey::default(),
         parameters: None,
-        returns: Vec::new(),
         kinds: Arc::default(),
         program: String::new(),
         fork_step: None,

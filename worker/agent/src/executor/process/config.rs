@@ -76,6 +76,7 @@ pub struct ExecutorConfig {
     pub(crate) read_large_value: large_value::LargeValueReader,
     /// Secrets fetched from commands and services.
     pub(crate) secret_caches: Arc<SecretCaches>,
+    /// Code that needs both locks must lock the trials of the runner first.
     pub(crate) residents: Arc<Mutex<Residents>>,
     /// The same for all tenants of a worker.
     pub inspector: Arc<Inspector>,

@@ -23,7 +23,7 @@ impl TrialRunner {
     /// [`end_resident_trial`](Self::end_resident_trial) returns it.
     pub fn admit(&self, start: StartTrial, stages: &Stages) -> Option<Admitted> {
         // A debugger's terminal belongs to one attempt, so its process cannot be shared.
-        if self.terminal.is_some() {
+        if self.config.terminal.is_some() {
             return Some(Admitted::Fresh(start));
         }
         self.residents().admit(start, stages)
@@ -161,7 +161,7 @@ impl TrialRunner {
     }
 
     pub(super) fn residents(&self) -> MutexGuard<'_, Residents> {
-        lock(&self.residents)
+        lock(&self.config.residents)
     }
 
     fn send_releases(&self) {
