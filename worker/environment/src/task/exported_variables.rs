@@ -162,11 +162,7 @@ pub fn outputs(
 ) -> Result<SortedMap<String, OutputValue>, BadOutput> {
     // The file starts as `UNTOUCHED`, so it is empty only after a failed write.
     if exports.is_empty() {
-        let reason = "write failed; the disk may be full".to_owned();
-        return Err(BadOutput {
-            location: OutputLocation::Exports,
-            reason,
-        });
+        return Err(OutputLocation::Exports.error("write failed; the disk may be full"));
     }
 
     let mut changed = SortedMap::new();
@@ -214,10 +210,8 @@ fn exported_parameter(
     kinds: &ParameterKinds,
 ) -> Result<OutputValue, BadOutput> {
     if !parameter::is_name(name) {
-        return Err(BadOutput {
-            location: OutputLocation::Variable(variable.to_owned()),
-            reason: format!("invalid parameter name: {}", parameter::NAME_RULE),
-        });
+        let reason = format!("invalid parameter name: {}", parameter::NAME_RULE);
+        return Err(OutputLocation::Variable(variable.to_owned()).error(reason));
     }
     Ok(OutputValue {
         key: OutputKind::Parameter.key(name),
@@ -227,10 +221,8 @@ fn exported_parameter(
 }
 
 fn text_of<'a>(variable: &str, bytes: &'a [u8]) -> Result<&'a str, BadOutput> {
-    std::str::from_utf8(bytes).map_err(|_| BadOutput {
-        location: OutputLocation::Variable(variable.to_owned()),
-        reason: "invalid UTF-8; a parameter must be text or JSON".to_owned(),
-    })
+    let reason = "invalid UTF-8; a parameter must be text or JSON";
+    str::from_utf8(bytes).map_err(|_| OutputLocation::Variable(variable.to_owned()).error(reason))
 }
 
 /// The `*_TRACK_*` variables of a script, in the order of their steps.
@@ -259,34 +251,23 @@ fn parse_variables(
     let mut exported = SortedMap::new();
     for command in Commands::new(exports) {
         let Ok(words) = command else {
-            let reason = "cannot be parsed; write outputs to $DAGMAR_OUTPUT instead".to_owned();
-            return Err(BadOutput {
-                location: OutputLocation::Exports,
-                reason,
-            });
+            let reason = "cannot be parsed; write outputs to $DAGMAR_OUTPUT instead";
+            return Err(OutputLocation::Exports.error(reason));
         };
 
-        let Some(Assignment {
-            name,
-            text,
-            is_array,
-        }) = Assignment::parse(&words)
-        else {
+        let Some(assignment) = Assignment::parse(&words) else {
             continue;
         };
+        let name = assignment.name;
 
         let is_reserved = parameter::is_variable(name) || step_metrics::is_variable(name);
         if is_reserved || returns.iter().any(|entry| entry.name == name) {
-            if is_array {
+            if assignment.is_array {
                 let reason = "shell arrays are not supported; write JSON to $DAGMAR_OUTPUT, \
                               such as `echo \"names=[1, 2]\" >> \"$DAGMAR_OUTPUT\"`";
-                let location = OutputLocation::Variable(name.to_owned());
-                return Err(BadOutput {
-                    location,
-                    reason: reason.to_owned(),
-                });
+                return Err(OutputLocation::Variable(name.to_owned()).error(reason));
             }
-            exported.insert(name.to_owned(), text.to_vec());
+            exported.insert(name.to_owned(), assignment.text.to_vec());
         }
     }
     Ok(exported)

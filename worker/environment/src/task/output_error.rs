@@ -5,31 +5,33 @@ use std::fmt;
 use dagmar_types::error::sanitize;
 
 /// Outputs that cannot be read: the place, the reason, and what to write instead.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{location}: {reason}")]
 pub struct BadOutput {
     pub(crate) location: OutputLocation,
     pub(crate) reason: String,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum OutputLocation {
-    /// A line of `$DAGMAR_OUTPUT`, from 1.
+    /// Counted from 1.
+    #[error("$DAGMAR_OUTPUT line {0}")]
     Line(usize),
+    #[error("$DAGMAR_OUTPUT")]
     File,
+    #[error("variable {}", sanitize(.0))]
     Variable(String),
+    #[error("exported variables")]
     Exports,
+    #[error("step outputs")]
     All,
 }
 
-impl fmt::Display for BadOutput {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.location {
-            OutputLocation::Line(line) => write!(f, "$DAGMAR_OUTPUT line {line}: "),
-            OutputLocation::File => write!(f, "$DAGMAR_OUTPUT: "),
-            OutputLocation::Variable(name) => write!(f, "variable {}: ", sanitize(name)),
-            OutputLocation::Exports => write!(f, "exported variables: "),
-            OutputLocation::All => write!(f, "step outputs: "),
-        }?;
-        f.write_str(&self.reason)
+impl OutputLocation {
+    pub(crate) fn error(self, reason: impl Into<String>) -> BadOutput {
+        BadOutput {
+            location: self,
+            reason: reason.into(),
+        }
     }
 }

@@ -10,7 +10,7 @@ use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
 
-use dagmar_storage::files;
+use dagmar_storage::{files, regular_file};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::sanitize;
 use dagmar_types::graph::{ParameterKinds, Return};
@@ -82,20 +82,15 @@ pub fn collect(
     let Some(exported) = read(&exports_path, OutputLocation::Exports, EXPORTS_BYTES_MAX)? else {
         let reason = "their file was deleted before the script ended; do not delete the directory \
                       of $DAGMAR_OUTPUT";
-        return Err(BadOutput {
-            location: OutputLocation::Exports,
-            reason: reason.into(),
-        });
+        return Err(OutputLocation::Exports.error(reason));
     };
     if exported == exported_variables::UNTOUCHED.as_bytes() {
         check_all_written(returns, &written.outputs)?;
     }
     let mut merged = exported_variables::outputs(&exported, parameters, returns, kinds)?;
     for (name, output) in &merged {
-        check_is_data(name, &output.value).map_err(|error| BadOutput {
-            location: OutputLocation::Exports,
-            reason: error.to_string(),
-        })?;
+        check_is_data(name, &output.value)
+            .map_err(|error| OutputLocation::Exports.error(error.to_string()))?;
     }
 
     // A line of the file wins over a variable.
@@ -111,17 +106,13 @@ pub fn collect(
         .map(|output| output.key.len() + output.value.raw_json().len())
         .sum();
     if size > VALUES_BYTES_MAX {
-        Err(too_large(
-            OutputLocation::All,
-            "the total size",
-            VALUES_BYTES_MAX,
-        ))
-    } else {
-        Ok(TaskResults {
-            outputs: merged,
-            ..written
-        })
+        let reason = too_large("the total size", VALUES_BYTES_MAX);
+        return Err(OutputLocation::All.error(reason));
     }
+    Ok(TaskResults {
+        outputs: merged,
+        ..written
+    })
 }
 
 /// For a script whose variables are unknown. Later steps would silently get the earlier value of
@@ -130,13 +121,10 @@ fn check_all_written(returns: &[Return], lines: &[OutputValue]) -> Result<(), Ba
     for Return { name, .. } in returns {
         let key = OutputKind::Parameter.key(name);
         if !lines.iter().any(|output| output.key == key) {
-            return Err(BadOutput {
-                location: OutputLocation::Exports,
-                reason: format!(
-                    "the script ended without handing back `{name}`; do not end it with `exec`, or \
+            return Err(OutputLocation::Exports.error(format!(
+                "the script ended without handing back `{name}`; do not end it with `exec`, or \
                      write `{name}=VALUE` to $DAGMAR_OUTPUT"
-                ),
-            });
+            )));
         }
     }
     Ok(())
@@ -186,10 +174,8 @@ fn read(
     location: OutputLocation,
     max_bytes: usize,
 ) -> Result<Option<Vec<u8>>, BadOutput> {
-    let error_at = |reason: String| BadOutput {
-        location: location.clone(),
-        reason,
-    };
+    let error_at = |reason: &str| location.clone().error(reason);
+    let unreadable = |error: io::Error| error_at(&format!("cannot read the file: {error}"));
 
     // The task may have left a link or a FIFO here: do not follow a link, and do not block on a
     // FIFO.
@@ -197,33 +183,20 @@ fn read(
     let file = match run_as::impersonate(|| rustix::fs::open(path, flags, Mode::empty())) {
         Ok(file) => fs::File::from(file),
         Err(Errno::NOENT) => return Ok(None),
-        Err(Errno::LOOP) => {
-            return Err(error_at(
-                "expected a regular file, found a symbolic link".into(),
-            ));
-        }
-        Err(errno) => return Err(error_at(format!("cannot read the file: {errno}"))),
+        Err(Errno::LOOP) => return Err(error_at("expected a regular file, found a symbolic link")),
+        Err(errno) => return Err(unreadable(errno.into())),
     };
+    if !file.metadata().map_err(unreadable)?.is_file() {
+        return Err(error_at(
+            "not a regular file; write lines such as `name=value`",
+        ));
+    }
 
-    match file.metadata() {
-        Ok(metadata) if metadata.is_file() => {}
-        Ok(_) => {
-            return Err(error_at(
-                "not a regular file; write lines such as `name=value`".into(),
-            ));
+    match regular_file::read(file, max_bytes as u64) {
+        Err(error) if error.kind() == io::ErrorKind::FileTooLarge => {
+            Err(error_at(&too_large("the file size", max_bytes)))
         }
-        Err(error) => return Err(error_at(format!("cannot read the file: {error}"))),
-    }
-
-    let mut bytes = Vec::new();
-    // One extra byte tells a file at the limit from one above it.
-    if let Err(error) = file.take(max_bytes as u64 + 1).read_to_end(&mut bytes) {
-        return Err(error_at(format!("cannot read the file: {error}")));
-    }
-    if bytes.len() > max_bytes {
-        Err(too_large(location, "the file size", max_bytes))
-    } else {
-        Ok(Some(bytes))
+        read => read.map(Some).map_err(unreadable),
     }
 }
 
@@ -351,7 +324,7 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<TaskResults, BadOut
             continue;
         }
         let number = lines.number;
-        let bad = |reason: &str| bad_line(number, reason);
+        let bad = |reason: &str| OutputLocation::Line(number).error(reason);
         let records = metadata.requested_files.len() + metadata.code_identities.len();
         if values.len() + records > OUTPUTS_MAX {
             return Err(bad(&format!(
@@ -380,11 +353,8 @@ pub fn parse(bytes: &[u8], kinds: &ParameterKinds) -> Result<TaskResults, BadOut
         .map(|(name, ranked)| name.len() + ranked.value.raw_json().len())
         .sum();
     if size > VALUES_BYTES_MAX {
-        return Err(too_large(
-            OutputLocation::File,
-            "the size as JSON",
-            VALUES_BYTES_MAX,
-        ));
+        let reason = too_large("the size as JSON", VALUES_BYTES_MAX);
+        return Err(OutputLocation::File.error(reason));
     }
     Ok(TaskResults {
         outputs: Vec::from_iter(values.into_iter().map(to_output)),
@@ -399,7 +369,7 @@ fn parse_assignment<'a>(
     kinds: &ParameterKinds,
 ) -> Result<(&'a str, Value), BadOutput> {
     let number = lines.number;
-    let bad = |reason: &str| bad_line(number, reason);
+    let bad = |reason: &str| OutputLocation::Line(number).error(reason);
     // The first separator counts, so `shift=1<<4` is a plain assignment.
     let (split_at, heredoc) = match (line.find('='), line.find("<<")) {
         (Some(equals), Some(marker)) if marker < equals => (marker, true),
@@ -428,13 +398,6 @@ fn parse_assignment<'a>(
     };
     check_is_data(name, &value).map_err(|error| bad(&error.to_string()))?;
     Ok((name, value))
-}
-
-fn bad_line(number: usize, reason: &str) -> BadOutput {
-    BadOutput {
-        location: OutputLocation::Line(number),
-        reason: reason.to_owned(),
-    }
 }
 
 fn add_ranked<'a>(
@@ -513,11 +476,9 @@ fn parse_typed<'a>(line: &'a str, kinds: &ParameterKinds) -> Option<(&'a str, Pr
     }
 }
 
-fn too_large(location: OutputLocation, subject: &str, max_bytes: usize) -> BadOutput {
+fn too_large(subject: &str, max_bytes: usize) -> String {
     let max_mib = max_bytes >> 20;
-    let reason =
-        format!("{subject} exceeds {max_mib} MiB; store large data as an artifact instead");
-    BadOutput { location, reason }
+    format!("{subject} exceeds {max_mib} MiB; store large data as an artifact instead")
 }
 
 /// An iterator over lines that end in LF or CRLF, or with the file.
@@ -538,41 +499,29 @@ impl<'a> Lines<'a> {
         };
         self.rest = rest;
         let line = line.strip_suffix(b"\r").unwrap_or(line);
-        match std::str::from_utf8(line) {
-            Ok(line) => Ok(Some(line)),
-            Err(_) => Err(BadOutput {
-                location: OutputLocation::Line(self.number),
-                reason: "invalid UTF-8; outputs must be text, such as `name=value`".to_owned(),
-            }),
-        }
+        let reason = "invalid UTF-8; outputs must be text, such as `name=value`";
+        let line =
+            str::from_utf8(line).map_err(|_| OutputLocation::Line(self.number).error(reason))?;
+        Ok(Some(line))
     }
 
     /// The lines before `end`, which stands alone in a line.
     fn read_heredoc(&mut self, end: &str, start_line: usize) -> Result<String, BadOutput> {
-        let bad = |reason| BadOutput {
-            location: OutputLocation::Line(start_line),
-            reason,
-        };
+        let location = OutputLocation::Line(start_line);
         if end.is_empty() {
-            return Err(bad(
-                "missing delimiter after `<<`; expected `name<<END`".to_owned()
-            ));
+            return Err(location.error("missing delimiter after `<<`; expected `name<<END`"));
         }
 
         let mut text = String::new();
-        let mut first = true;
         while let Some(line) = self.next()? {
             if line == end {
+                // The last line break belongs to the delimiter.
+                text.pop();
                 return Ok(text);
             }
-            if !first {
-                text.push('\n');
-            }
-            first = false;
-            text.push_str(line);
+            text.extend([line, "\n"]);
         }
-
-        Err(bad(format!(
+        Err(location.error(format!(
             "unterminated multi-line value; expected a line `{end}`"
         )))
     }

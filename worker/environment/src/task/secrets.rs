@@ -46,23 +46,6 @@ pub struct TaskSecrets {
     bytes: usize,
 }
 
-/// Why a step cannot have a secret.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum BadSecret {
-    HasNul,
-    TooLarge,
-}
-
-impl BadSecret {
-    fn named(self, name: &str) -> SecretError {
-        let name = name.to_owned();
-        match self {
-            BadSecret::HasNul => SecretError::HasNul { name },
-            BadSecret::TooLarge => SecretError::TooLarge { name },
-        }
-    }
-}
-
 /// The secret that keeps a step from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum SecretError {
@@ -88,9 +71,11 @@ impl TaskSecrets {
         let mut original = TaskSecrets::default();
         for entry in environment.split(|byte| *byte == 0) {
             let value_of = |name: &String| entry.strip_prefix(name.as_bytes())?.strip_prefix(b"=");
-            for value in task.secrets.exposed().filter_map(value_of) {
-                // Cannot fail: these values passed the same checks before the process started.
-                let _ = original.mask(value);
+            for name in task.secrets.exposed() {
+                if let Some(value) = value_of(name) {
+                    // Cannot fail: these values passed the same checks before the process started.
+                    let _ = original.mask(name, value);
+                }
             }
         }
 
@@ -108,18 +93,17 @@ impl TaskSecrets {
         let Some(value) = source.find(name) else {
             return Ok(None);
         };
-        match self.mask(&value) {
-            Ok(()) => Ok(Some(value)),
-            Err(BadSecret::HasNul) => Ok(None),
-            Err(bad @ BadSecret::TooLarge) => Err(bad.named(name)),
+        match self.mask(name, &value) {
+            Err(SecretError::HasNul { .. }) => Ok(None),
+            masked => masked.and(Ok(Some(value))),
         }
     }
 
     /// Adds a value to be masked, and the strings in it if it is a JSON object.
-    fn mask(&mut self, value: &[u8]) -> Result<(), BadSecret> {
+    fn mask(&mut self, name: &str, value: &[u8]) -> Result<(), SecretError> {
         self.bytes += value.len();
         if self.bytes > SECRETS_BYTES_MAX {
-            return Err(BadSecret::TooLarge);
+            return Err(SecretError::TooLarge { name: name.into() });
         }
         // A step may print just one field of a secret such as `{"password": "..."}`.
         if value.trim_ascii_start().starts_with(b"{") {
@@ -129,11 +113,10 @@ impl TaskSecrets {
             }
         }
 
-        if self.values.push(value) {
-            Ok(())
-        } else {
-            Err(BadSecret::HasNul)
+        if !self.values.push(value) {
+            return Err(SecretError::HasNul { name: name.into() });
         }
+        Ok(())
     }
 }
 
@@ -165,7 +148,7 @@ pub fn look_up(
                 reason: source.missing_reason(name),
             });
         };
-        resolved.mask(&value).map_err(|bad| bad.named(name))?;
+        resolved.mask(name, &value)?;
         resolved.variables.push((name.clone(), value));
     }
 
@@ -343,14 +326,6 @@ impl<'a> SourceReader<'a> {
     fn find(&self, name: &str) -> Option<Vec<u8>> {
         // A path would lead out of the directory of secrets.
         let is_path = name.contains('/') || name.starts_with('.');
-        if is_path
-            && matches!(
-                self,
-                SourceReader::HostFiles(..) | SourceReader::NamedFiles(..)
-            )
-        {
-            return None;
-        }
         match self {
             SourceReader::Environment {
                 variables,
@@ -366,6 +341,7 @@ impl<'a> SourceReader<'a> {
                 .clone()
                 .ok()
                 .map(String::into_bytes),
+            SourceReader::HostFiles(..) | SourceReader::NamedFiles(..) if is_path => None,
             SourceReader::HostFiles(_, host) if !host.may_read_file(name) => None,
             SourceReader::HostFiles(dir, _) => {
                 // The operator has chosen this directory, so it is read with the daemon's

@@ -25,6 +25,7 @@ use super::script::{SDK_PACKAGE, Script};
 use super::{HASHES_FILE, VERSION_FILE, VIRTUAL_ENV, VirtualEnvironment, integrity};
 use crate::host::remove_dir::remove_all;
 use crate::host::run_as;
+use crate::host::trial_records::with_path;
 use crate::python::bytecode;
 use crate::python::installer::{ANY_VERSION, Installer};
 use crate::python::packages::site_dirs;
@@ -47,8 +48,8 @@ if not SpecifierSet(sys.argv[1]).contains(version, prereleases=True):
 enum BuildError {
     #[error("invalid environment specification: {0}")]
     InvalidSpecification(serde_json::Error),
-    #[error("{}: {error}", .dir.display())]
-    Io { dir: PathBuf, error: io::Error },
+    #[error(transparent)]
+    Io(#[from] io::Error),
     #[error(
         "installing from {} needs uv, which is not in PATH; install it on this host, or write a \
          requirements file with `uv export` and use that as `lockfile`, or set `python: false` \
@@ -79,7 +80,7 @@ struct Builder<'a> {
 impl VirtualEnvironment {
     /// Builds the environment, unless another step did so meanwhile.
     fn build(&self) -> Result<(), BuildError> {
-        let _lock = self.lock().map_err(|error| self.io_error(error))?;
+        let _lock = self.lock()?;
         if self.is_complete() {
             return Ok(());
         }
@@ -93,7 +94,7 @@ impl VirtualEnvironment {
         }
 
         eprintln!("building the Python environment {}", self.dir.display());
-        let unsynced = self.begin_build().map_err(|error| self.io_error(error))?;
+        let unsynced = self.begin_build()?;
         installer.uv_cache = unsynced.replacement_cache.clone();
         let builder = Builder {
             environment: self,
@@ -102,10 +103,9 @@ impl VirtualEnvironment {
         let built = builder.build();
         let synced = unsynced.sync();
         let version = built?;
-        synced.map_err(|error| self.io_error(error))?;
+        synced?;
 
-        self.mark_complete(&version)
-            .map_err(|error| self.io_error(error))
+        Ok(self.mark_complete(&version)?)
     }
 
     fn begin_build(&self) -> io::Result<UnsyncedBuild> {
@@ -153,13 +153,6 @@ impl VirtualEnvironment {
         flock(&lock, FlockOperation::LockExclusive)?;
         Ok(lock)
     }
-
-    fn io_error(&self, error: io::Error) -> BuildError {
-        BuildError::Io {
-            dir: self.dir.clone(),
-            error,
-        }
-    }
 }
 
 impl Builder<'_> {
@@ -178,8 +171,7 @@ impl Builder<'_> {
         self.install()?;
         self.copy_local_packages()?;
         self.link_project()?;
-        self.finish()
-            .map_err(|error| self.environment.io_error(error))
+        Ok(self.finish()?)
     }
 
     /// Creates an empty environment, with the Python that is closest to the pinned one.
@@ -213,7 +205,7 @@ impl Builder<'_> {
         let dir = &self.environment.dir;
         // Left by an interrupted build, or by a failed try with another version.
         if dir.exists() {
-            remove_all(dir).map_err(|error| self.environment.io_error(error))?;
+            remove_all(dir)?;
         }
         let mut create = self.installer.venv(version);
         // uv reads `requires-python` and `.python-version` there.
@@ -265,8 +257,7 @@ impl Builder<'_> {
                 .packages
                 .iter()
                 .map(|(name, version)| format!("{name}=={version}\n"));
-            fs::write(&constraints, lines.collect::<String>())
-                .map_err(|error| environment.io_error(error))?;
+            fs::write(&constraints, lines.collect::<String>())?;
             return run(
                 "install the recorded package versions",
                 pip.arg("-c").arg(constraints),
@@ -335,7 +326,7 @@ impl Builder<'_> {
             // the package's own `build`.
             let settings = dir.join("setuptools.cfg");
             let text = format!("[build]\nbuild_base = {}/build/{number}\n", dir.display());
-            fs::write(&settings, text).map_err(|error| self.environment.io_error(error))?;
+            fs::write(&settings, text)?;
             let mut pip = self.pip_install();
             pip.args(["--no-deps", "--force-reinstall"])
                 .env("DIST_EXTRA_CONFIG", settings);
@@ -352,7 +343,7 @@ impl Builder<'_> {
         }
         for site in site_dirs(&environment.dir) {
             let module = site.join(PROJECT_LINK_FILE);
-            fs::write(&module, PROJECT_LINK_SOURCE).map_err(|error| environment.io_error(error))?;
+            fs::write(&module, PROJECT_LINK_SOURCE)?;
             let mut python = run_as::command(environment.interpreter());
             run(
                 "link the project",
@@ -426,9 +417,13 @@ fn next_command(program: &OsStr) -> Command {
 /// Builds the environment that the first argument describes, and becomes the step.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     let description = arguments.next().unwrap_or_default();
-    let built = serde_json::from_str::<VirtualEnvironment>(&description.to_string_lossy())
+    let environment = serde_json::from_str::<VirtualEnvironment>(&description.to_string_lossy());
+    let built = environment
         .map_err(BuildError::InvalidSpecification)
-        .and_then(|environment| environment.build());
+        .and_then(|environment| match environment.build() {
+            Err(BuildError::Io(error)) => Err(with_path(&environment.dir)(error).into()),
+            built => built,
+        });
     if let Err(BuildError::CannotStart { .. } | BuildError::NeedsUv { .. }) = built {
         launcher::report_not_started(Errno::NOENT.raw_os_error());
     }
