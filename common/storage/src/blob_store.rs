@@ -30,6 +30,7 @@ use tempfile::TempDir;
 
 use crate::blob_source::read_range;
 use crate::files::start_writeback;
+use crate::hash_memo::FileStamp;
 use crate::tree::BlobSink;
 use crate::{BlobSource, files};
 
@@ -66,20 +67,14 @@ pub struct BlobStore {
 /// so any later write replaces it with a different one.
 #[derive(Clone, Copy, Debug)]
 struct Stamp {
-    inode: u64,
-    size: u64,
-    modified: (i64, i64),
-    changed: (i64, i64),
+    file: FileStamp,
     links: u64,
 }
 
 impl Stamp {
     fn of(metadata: &fs::Metadata) -> Stamp {
         Stamp {
-            inode: metadata.ino(),
-            size: metadata.len(),
-            modified: (metadata.mtime(), metadata.mtime_nsec()),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
+            file: FileStamp::of(metadata),
             links: metadata.nlink(),
         }
     }
@@ -87,8 +82,8 @@ impl Stamp {
     /// Adding or removing a hard link changes `ctime` but not the content, so `ctime` is ignored if
     /// the link count differs.
     fn has_same_content(&self, other: &Stamp) -> bool {
-        (self.inode, self.size, self.modified) == (other.inode, other.size, other.modified)
-            && (self.changed == other.changed || self.links != other.links)
+        self.file == other.file
+            || (self.links != other.links && self.file.equals_except_ctime(other.file))
     }
 }
 
@@ -188,16 +183,8 @@ impl BlobStore {
 
     /// The blobs that have not been stored or renewed since `time`.
     pub fn older_than(&self, time: SystemTime) -> Result<Vec<Digest>, Error> {
-        let to_error = |error| Error::storage("read", &self.root, &error);
-        let mut blobs = Vec::new();
-        for entry in fs::read_dir(&self.root).map_err(to_error)? {
-            let entry = entry.map_err(to_error)?;
-            let blob = entry.file_name().to_str().and_then(Digest::from_hex);
-            let at = entry.metadata().and_then(|metadata| metadata.modified());
-            if at.is_ok_and(|at| at < time) {
-                blobs.extend(blob);
-            }
-        }
+        let mut blobs = self.list()?;
+        blobs.retain(|blob| self.last_used(*blob).is_some_and(|at| at < time));
         Ok(blobs)
     }
 
@@ -358,7 +345,7 @@ pub struct BlobWriter<'a> {
     complete: SortedSet<Digest>,
     /// The metadata that the files of [`Self::adopt_file`] had before they were hashed, by inode.
     /// The commit compares it, because a process may still have such a file open and write to it.
-    adopted: HashMap<u64, Stamp>,
+    adopted: HashMap<u64, FileStamp>,
     /// The complete blobs that are links to files of the store.
     reused: SortedSet<Digest>,
     /// Fills the file of a blob that already counts as complete.
@@ -493,7 +480,8 @@ impl BlobWriter<'_> {
         });
         let blob = hashed.map_err(to_error)?;
         fs::rename(&path, self.staged_path(blob)).map_err(to_error)?;
-        self.adopted.insert(metadata.ino(), Stamp::of(&metadata));
+        self.adopted
+            .insert(metadata.ino(), FileStamp::of(&metadata));
         self.complete.insert(blob);
         Ok((blob, metadata.len()))
     }
@@ -551,12 +539,11 @@ impl BlobWriter<'_> {
         is_reused: bool,
     ) -> io::Result<fs::Metadata> {
         let file = File::open(staged)?;
-        let found = Stamp::of(&file.metadata()?);
+        let found = file.metadata()?;
         // An adopted file was linked, not copied. If a process that still has it open has written
         // to it, the content no longer matches the hash.
-        let adopted = self.adopted.get(&found.inode);
-        if adopted.is_some_and(|stamp| (stamp.size, stamp.modified) != (found.size, found.modified))
-        {
+        let adopted = self.adopted.get(&found.ino());
+        if adopted.is_some_and(|stamp| !stamp.equals_except_ctime(FileStamp::of(&found))) {
             return Err(io::Error::other(
                 "the file changed while it was being stored",
             ));

@@ -25,6 +25,7 @@ use dagmar_types::envelope::{self, EnvelopeKind};
 use dagmar_types::ids::Digest;
 use dagmar_types::time::WallTime;
 use rustix::fs::OFlags;
+use serde::{Deserialize, Serialize};
 
 use crate::files::{self, AtomicFile, Durability};
 use crate::transfer::ChunkList;
@@ -40,7 +41,21 @@ const SETTLING_TIME: Duration = Duration::from_secs(2);
 const RETENTION: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// The metadata that changes with the content of a file. The default matches no file.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
+#[derive(
+    Clone,
+    Copy,
+    Debug,
+    Default,
+    PartialEq,
+    Eq,
+    PartialOrd,
+    Ord,
+    Hash,
+    Encode,
+    Decode,
+    Serialize,
+    Deserialize,
+)]
 pub struct FileStamp {
     inode: u64,
     pub size: u64,

@@ -121,17 +121,12 @@ impl BlobStore {
 
     /// Counts the bytes of a commit, and enforces the limit of a cache when a scan is due.
     pub(super) fn record_growth(&self, bytes: u64) {
-        let Some(CacheLimit {
-            bytes_max,
-            added_bytes,
-        }) = &self.cache
-        else {
-            return;
-        };
-
-        let bytes_max = bytes_max.load(Ordering::Relaxed);
-        if added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes > bytes_max / SCANS_PER_FILL {
-            added_bytes.store(0, Ordering::Relaxed);
+        let Some(cache) = &self.cache else { return };
+        let bytes_max = cache.bytes_max.load(Ordering::Relaxed);
+        if cache.added_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes
+            > bytes_max / SCANS_PER_FILL
+        {
+            cache.added_bytes.store(0, Ordering::Relaxed);
             let goal = Goal::FitInto(bytes_max);
             // The blobs are committed already, so a failed eviction must not fail the commit.
             if let Err(error) = self.shrink(goal, MIN_CACHE_AGE, &HashMap::new()) {
@@ -198,18 +193,13 @@ impl BlobStore {
             Goal::FreeAllOrNothing(bytes) if total < bytes => 0,
             Goal::Free(bytes) | Goal::FreeAllOrNothing(bytes) => bytes,
         };
-        for Candidate {
-            used_at,
-            size,
-            blob,
-        } in blobs
-        {
+        for candidate in blobs {
             // The oldest blobs come first: once one is too young to evict, so are the rest.
-            if excess == 0 || used_at.elapsed().is_ok_and(|age| age < min_age) {
+            if excess == 0 || candidate.used_at.elapsed().is_ok_and(|age| age < min_age) {
                 break;
             }
-            if self.evict_blob(blob)? {
-                excess = excess.saturating_sub(size);
+            if self.evict_blob(candidate.blob)? {
+                excess = excess.saturating_sub(candidate.size);
             }
         }
         Ok(())

@@ -19,6 +19,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt, lchown};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use dagmar_storage::hash_memo::FileStamp;
 use dagmar_supervisor::protocol::{Request, RequestBatch};
 use dagmar_supervisor::variables::Variables;
 use dagmar_types::collections::SortedMap;
@@ -210,16 +211,14 @@ impl Environments {
             base_id: None,
             entries: entries.pack().view(),
         });
-        let library = library.to_owned();
-        let read_large_value = large_value::no_catalog();
         Environments {
             root,
-            library,
+            library: library.to_owned(),
             python_path,
             next_id: BASE_ID + 1,
             by_key: HashMap::new(),
             latest: None,
-            read_large_value,
+            read_large_value: large_value::no_catalog(),
             input_paths: None,
             is_traced,
             is_on_cluster: false,
@@ -420,7 +419,8 @@ impl Environments {
             // If the map's environment is newer, this one names the damaged file that it replaced.
             let is_current =
                 |map: ScopeKey| self.is_intact(&map) && self.by_key[&map].id < shared.id;
-            FileStamp::of(&shared.file).is_ok_and(|now| now == shared.file_stamp)
+            let metadata = fs::symlink_metadata(&shared.file);
+            metadata.is_ok_and(|now| FileStamp::of(&now) == shared.file_stamp)
                 && shared.map.is_none_or(is_current)
         })
     }
@@ -822,7 +822,7 @@ impl Environments {
                 WriteError::Io(error) => error,
             });
         }
-        let file_stamp = FileStamp::of(&path)?;
+        let file_stamp = FileStamp::of(&fs::symlink_metadata(&path)?);
         Ok((path, file_stamp))
     }
 
@@ -1144,25 +1144,6 @@ fn idempotency_key(start: &StartTrial, step: &str) -> String {
     match items {
         Some(items) => format!("{step}:{:.8}", Digest::of(items.as_bytes())),
         None => step.to_owned(),
-    }
-}
-
-/// Identifies a version of a file, to detect its replacement.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct FileStamp {
-    inode: u64,
-    ctime: i64,
-    ctime_nanos: i64,
-}
-
-impl FileStamp {
-    pub fn of(file: &Path) -> io::Result<FileStamp> {
-        let metadata = fs::symlink_metadata(file)?;
-        Ok(FileStamp {
-            inode: metadata.ino(),
-            ctime: metadata.ctime(),
-            ctime_nanos: metadata.ctime_nsec(),
-        })
     }
 }
 

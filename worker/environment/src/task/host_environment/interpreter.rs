@@ -13,6 +13,7 @@ use std::time::Duration;
 
 use dagmar_daemon::subprocess;
 use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::hash_memo::FileStamp;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::Task;
 use dagmar_types::host_environment::PythonInstallation;
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 use tracing::debug;
 
 use super::project_environments::SearchedPlaces;
-use super::{Stamp, StepLocation, Watched};
+use super::{StepLocation, Watched, stamp_of};
 use crate::host::{run_as, untrusted_files};
 use crate::python::packages;
 use crate::python::virtual_environment::VIRTUAL_ENV;
@@ -81,7 +82,7 @@ struct Probe {
     version: String,
     /// The real interpreter behind any shim or wrapper, and its stamp at the time of the probe. A
     /// cached probe is valid only while the stamp is the same.
-    executable: (PathBuf, Option<Stamp>),
+    executable: (PathBuf, Option<FileStamp>),
     site_dirs: Vec<PathBuf>,
 }
 
@@ -245,7 +246,7 @@ impl Interpreter {
             files.extend(DEFAULT_VERSION_FILES.map(|name| Path::new(value("HOME")).join(name)));
         }
 
-        let stamps: Vec<_> = files.iter().map(|file| Stamp::of(file)).collect();
+        let stamps: Vec<_> = files.iter().map(|file| stamp_of(file)).collect();
         key_parts.push(serde_json::to_vec(&stamps).unwrap_or_default());
         location.probe_cache.join(format!(
             "{:.32}",
@@ -275,7 +276,7 @@ impl Interpreter {
         // A `sitecustomize` may have printed something.
         let version = lines.find(|line| is_version(line))?.to_owned();
         let executable = PathBuf::from(lines.next()?);
-        let stamp = run_as::impersonate(|| Stamp::of(&executable));
+        let stamp = run_as::impersonate(|| stamp_of(&executable));
         let site_dirs = lines
             .map(PathBuf::from)
             .filter(|dir| dir.is_absolute())
@@ -312,7 +313,7 @@ impl Probe {
         let text = untrusted_files::read(file, PROBE_BYTES_MAX).ok()?;
         let probe: Probe = serde_json::from_slice(&text).ok()?;
         let (executable, stamp) = &probe.executable;
-        (run_as::impersonate(|| Stamp::of(executable)) == *stamp).then_some(probe)
+        (run_as::impersonate(|| stamp_of(executable)) == *stamp).then_some(probe)
     }
 
     fn save(&self, file: &Path) -> std::io::Result<()> {

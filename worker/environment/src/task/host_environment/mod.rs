@@ -13,6 +13,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_storage::hash_memo::FileStamp;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{Function, Task, TaskCommand};
 use dagmar_types::host_environment::{HostEnvironment, PythonInstallation, parse_package_entry};
@@ -56,15 +57,7 @@ pub struct StepLocation<'a> {
 
 /// The paths on which a description depends, as they were when it was made.
 #[derive(Debug, Default)]
-pub struct Watched(Vec<(PathBuf, Option<Stamp>)>);
-
-/// The metadata that shows whether a file was changed or replaced.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Stamp {
-    inode: u64,
-    /// The `ctime`, in seconds and nanoseconds.
-    changed: (i64, i64),
-}
+pub struct Watched(Vec<(PathBuf, Option<FileStamp>)>);
 
 /// What `_environment.py` of the SDK writes.
 #[derive(Deserialize)]
@@ -140,22 +133,16 @@ impl EnvironmentSource {
 impl Watched {
     /// Call this before reading the path, as the task user.
     fn add(&mut self, path: &Path) {
-        self.0.push((path.to_owned(), Stamp::of(path)));
+        self.0.push((path.to_owned(), stamp_of(path)));
     }
 
     pub fn is_unchanged(&self) -> bool {
-        run_as::impersonate(|| self.0.iter().all(|(path, stamp)| Stamp::of(path) == *stamp))
+        run_as::impersonate(|| self.0.iter().all(|(path, stamp)| stamp_of(path) == *stamp))
     }
 }
 
-impl Stamp {
-    fn of(path: &Path) -> Option<Stamp> {
-        let metadata = fs::metadata(path).ok()?;
-        Some(Stamp {
-            inode: metadata.ino(),
-            changed: (metadata.ctime(), metadata.ctime_nsec()),
-        })
-    }
+fn stamp_of(path: &Path) -> Option<FileStamp> {
+    Some(FileStamp::of(&fs::metadata(path).ok()?))
 }
 
 fn on_this_host(os: String, python: Option<PythonInstallation>) -> HostEnvironment {
@@ -173,27 +160,19 @@ fn on_this_host(os: String, python: Option<PythonInstallation>) -> HostEnvironme
 
 fn read_report(file: &Path) -> Option<HostEnvironment> {
     let text = untrusted_files::read(file, REPORT_BYTES_MAX).ok()?;
-    let Report {
-        os_release,
-        architecture,
-        version,
-        entries,
-    } = serde_json::from_slice(&text).ok()?;
+    let report: Report = serde_json::from_slice(&text).ok()?;
 
     // Reversed, so that the entry that an import finds first overwrites the others in the map.
-    let packages = entries
-        .iter()
-        .rev()
-        .filter_map(|entry| parse_package_entry(entry))
-        .collect();
+    let entries = report.entries.iter().rev();
+    let packages = entries.filter_map(|entry| parse_package_entry(entry));
     let python = PythonInstallation {
-        version,
-        packages,
+        version: report.version,
+        packages: packages.collect(),
         is_managed: false,
     };
     Some(HostEnvironment {
-        os: os_name(&os_release),
-        architecture,
+        os: os_name(&report.os_release),
+        architecture: report.architecture,
         python: Some(python),
         project_environments: SortedMap::new(),
     })
