@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{self, AtomicFile, Durability};
 use crate::transfer::ChunkList;
-use crate::tree::PACKED_FILE_BYTES_MAX;
+use crate::tree::{PACKED_FILE_BYTES_MAX, as_tree_content};
 use crate::unsynced::boot_id;
 
 const VERSION: u16 = 2;
@@ -172,23 +172,16 @@ impl KnownFiles {
 
     /// The hashes and places of packed files, for `TreeWriter::reuse`.
     pub fn packed(&self) -> impl Iterator<Item = FileContent> {
-        self.files.iter().filter_map(
-            |Record {
-                 stamp,
-                 hash,
-                 position,
-             }| {
-                let PackPosition { pack_index, offset } = (*position)?;
-                let pack = self.packs.get(pack_index as usize)?.clone();
-                let location = FileLocation::Packed { pack, offset };
-                Some(FileContent {
-                    hash: *hash,
-                    size: stamp.size,
-                    is_executable: false,
-                    location,
-                })
-            },
-        )
+        self.files.iter().filter_map(|record| {
+            let PackPosition { pack_index, offset } = record.position?;
+            let pack = self.packs.get(pack_index as usize)?.clone();
+            Some(FileContent {
+                hash: record.hash,
+                size: record.stamp.size,
+                is_executable: false,
+                location: FileLocation::Packed { pack, offset },
+            })
+        })
     }
 
     /// The sizes of all packs, and of the files that are not packed.
@@ -370,21 +363,6 @@ fn remove_expired(directory: &Path) -> io::Result<()> {
     Ok(())
 }
 
-fn pack_and_offset(content: &FileContent) -> Option<(Pack, u32)> {
-    match &content.location {
-        FileLocation::Packed { pack, offset } => Some((**pack, *offset)),
-        // A small file with a blob of its own was the only file in its pack.
-        FileLocation::Blob if content.size <= PACKED_FILE_BYTES_MAX => {
-            let pack = Pack {
-                blob: content.hash,
-                size: content.size as u32,
-            };
-            Some((pack, 0))
-        }
-        _ => None,
-    }
-}
-
 impl Block {
     fn of<'a>(contents: impl Iterator<Item = (FileStamp, &'a FileContent)>) -> Block {
         let mut block = Block {
@@ -394,9 +372,10 @@ impl Block {
         let mut indices = HashMap::new();
         for (stamp, content) in contents {
             let mut position = None;
-            if let Some((pack, offset)) = pack_and_offset(content) {
-                let pack_index = *indices.entry(pack).or_insert_with(|| {
-                    block.packs.push(pack);
+            if let FileLocation::Packed { pack, offset } = as_tree_content(content.clone()).location
+            {
+                let pack_index = *indices.entry(*pack).or_insert_with(|| {
+                    block.packs.push(*pack);
                     block.packs.len() as u32 - 1
                 });
                 position = Some(PackPosition { pack_index, offset });

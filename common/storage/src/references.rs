@@ -28,12 +28,7 @@ use crate::{BlobSource, tree};
 pub enum BlobUse {
     Whole(Digest),
     /// A file in a pack. Either the pack or a blob with the file's hash satisfies this use.
-    Member {
-        pack: Pack,
-        offset: u32,
-        hash: Digest,
-        size: u64,
-    },
+    Member(Pack, PackMember),
 }
 
 impl BlobUse {
@@ -41,12 +36,10 @@ impl BlobUse {
         let FileContent { hash, size, .. } = *content;
         match &content.location {
             FileLocation::Blob => Some(BlobUse::Whole(hash)),
-            FileLocation::Packed { pack, offset } => Some(BlobUse::Member {
-                pack: **pack,
-                offset: *offset,
-                hash,
-                size,
-            }),
+            FileLocation::Packed { pack, offset } => {
+                let offset = *offset;
+                Some(BlobUse::Member(**pack, PackMember { offset, size, hash }))
+            }
             FileLocation::Bucket(_) | FileLocation::Unstored => None,
         }
     }
@@ -55,7 +48,7 @@ impl BlobUse {
     pub fn blob(self) -> Digest {
         match self {
             BlobUse::Whole(blob) => blob,
-            BlobUse::Member { pack, .. } => pack.blob,
+            BlobUse::Member(pack, _) => pack.blob,
         }
     }
 
@@ -63,7 +56,7 @@ impl BlobUse {
     pub fn candidates(self) -> impl Iterator<Item = Digest> {
         let own = match self {
             BlobUse::Whole(_) => None,
-            BlobUse::Member { hash, .. } => Some(hash),
+            BlobUse::Member(_, member) => Some(member.hash),
         };
         std::iter::once(self.blob()).chain(own)
     }
@@ -113,12 +106,8 @@ struct HashOnly {
 
 impl HashOnly {
     fn add_inputs(&mut self, inputs: &[Input]) {
-        self.files
-            .extend(inputs.iter().filter_map(|input| match &input.observed {
-                Observation::State(state) => state.hash(),
-                Observation::Module(hash) => Some(*hash),
-                _ => None,
-            }));
+        let hashes = inputs.iter().filter_map(|input| input.observed.hash());
+        self.files.extend(hashes);
     }
 }
 
@@ -248,7 +237,7 @@ impl<'a> References<'a> {
     /// Visits the trace and the environment of a step.
     pub fn metadata(&mut self, metadata: &StepMetadata) -> Result<(), Error> {
         if let Some(blob) = metadata.environment {
-            (self.visit)(BlobUse::Whole(blob));
+            self.blob(blob);
         }
         metadata.trace.map_or(Ok(()), |blob| self.trace(blob))
     }
@@ -293,7 +282,7 @@ impl<'a> References<'a> {
         if !self.followed_traces.insert(blob) {
             return Ok(());
         }
-        (self.visit)(BlobUse::Whole(blob));
+        self.blob(blob);
         self.unread.push((blob, Referrer::Trace));
         self.read_when_due()
     }
@@ -311,7 +300,7 @@ impl<'a> References<'a> {
 
         let log = trace.result.and_then(|result| result.log);
         for part in trace.shared_inputs.into_iter().chain(log) {
-            (self.visit)(BlobUse::Whole(part));
+            self.blob(part);
         }
 
         if let Some(written_files) = trace.written_files {
@@ -334,7 +323,7 @@ impl<'a> References<'a> {
 
     /// Visits the results that a reproduction replays.
     pub fn recorded_results(&mut self, blob: Digest) -> Result<(), Error> {
-        (self.visit)(BlobUse::Whole(blob));
+        self.blob(blob);
         ignore_unreachable(self.follow_recorded_results(blob))
     }
 
@@ -401,7 +390,7 @@ pub struct BlobUses {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-struct PackMember {
+pub struct PackMember {
     offset: u32,
     size: u64,
     hash: Digest,
@@ -433,16 +422,7 @@ impl BlobUses {
     pub fn insert(&mut self, used: BlobUse) {
         match used {
             BlobUse::Whole(blob) => self.whole.insert(blob),
-            BlobUse::Member {
-                pack,
-                offset,
-                hash,
-                size,
-            } => self
-                .packs
-                .entry(pack)
-                .or_default()
-                .insert(PackMember { offset, size, hash }),
+            BlobUse::Member(pack, member) => self.packs.entry(pack).or_default().insert(member),
         };
     }
 
@@ -617,12 +597,14 @@ mod tests {
         };
         for index in indices {
             let hash = FILES[*index as usize];
-            uses.insert(BlobUse::Member {
+            uses.insert(BlobUse::Member(
                 pack,
-                offset: index * 10,
-                hash,
-                size: 10,
-            });
+                PackMember {
+                    offset: index * 10,
+                    hash,
+                    size: 10,
+                },
+            ));
         }
         uses
     }

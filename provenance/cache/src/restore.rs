@@ -13,7 +13,9 @@ use std::path::{Path, PathBuf};
 
 use dagmar_inputs::FileView;
 use dagmar_storage::BlobSource;
-use dagmar_storage::trace::{BYTECODE_DIR, FileState, Salt, TracedPath, Write, is_bytecode_file};
+use dagmar_storage::trace::{
+    BYTECODE_DIR, FileState, Salt, TracedPath, Write, is_bytecode_file, written_state,
+};
 use dagmar_storage::tree::{Entry, Existing, Tree, Unpacker, escapes_directory};
 use dagmar_types::error::Error;
 use dagmar_types::ids::Digest;
@@ -187,10 +189,7 @@ fn check_entries_are_deleted(
             continue;
         }
 
-        let is_deleted = sorted_writes
-            .binary_search_by(|write| write.path.cmp(&path))
-            .is_ok_and(|index| sorted_writes[index].state == FileState::Absent);
-        if !is_deleted {
+        if written_state(sorted_writes, &path) != Some(&FileState::Absent) {
             return Err(Conflict::WouldLose(path));
         }
     }

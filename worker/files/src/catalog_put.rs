@@ -305,20 +305,7 @@ impl<'a> OutputWriter<'a> {
         };
         let mut writer = TreeWriter::new(&mut sink, PackSize::DATA);
         for content in known {
-            let mut content = content.clone();
-            // A tree keeps small files in packs. To reuse a small file that was stored as a blob of
-            // its own, describe that blob as a pack of one file.
-            if content.location == FileLocation::Blob && content.size <= PACKED_FILE_BYTES_MAX {
-                let pack = Pack {
-                    blob: content.hash,
-                    size: content.size as u32,
-                };
-                content.location = FileLocation::Packed {
-                    pack: pack.into(),
-                    offset: 0,
-                };
-            }
-            writer.reuse(&content);
+            writer.reuse(&tree::as_tree_content(content.clone()));
         }
 
         for file in files {

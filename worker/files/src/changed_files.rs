@@ -10,7 +10,7 @@ use std::path::Path;
 use std::sync::Arc;
 use std::{fs, io};
 
-use dagmar_storage::trace::{BYTECODE_DIR, FileState, TracedPath, Write};
+use dagmar_storage::trace::{BYTECODE_DIR, FileState, TracedPath, Write, written_state};
 use dagmar_storage::tree::Tree;
 use dagmar_storage::{hash, is_unmodified_input, package_files, regular_file};
 use dagmar_types::artifact::is_artifact_path;
@@ -52,14 +52,13 @@ impl Changes {
 
     /// For the sorted writes of a cached result, whose run may have had another snapshot.
     pub fn in_writes(start: &StartTrial, snapshot: Arc<Tree>, writes: &[Write]) -> Changes {
-        Changes::find(start, snapshot, &|path, original| {
-            let path = TracedPath::new(path);
-            let found = writes.binary_search_by(|write| write.path.cmp(&path));
-            found.is_ok_and(|index| match &writes[index].state {
-                FileState::Absent => false,
-                FileState::File { hash, .. } => *hash != original.hash,
-                _ => true,
-            })
+        Changes::find(start, snapshot, &|path, original| match written_state(
+            writes,
+            &TracedPath::new(path),
+        ) {
+            None | Some(FileState::Absent) => false,
+            Some(FileState::File { hash, .. }) => *hash != original.hash,
+            Some(_) => true,
         })
     }
 

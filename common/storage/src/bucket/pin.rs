@@ -186,33 +186,23 @@ pub(super) async fn head(
 }
 
 fn pin(input: &ObjectUrl, object: ObjectMeta) -> Result<FileContent, Error> {
-    let ObjectMeta {
-        location,
-        size,
-        e_tag,
-        version,
-        ..
-    } = object;
-    let url = format!("{}/{location}", input.bucket);
-    if e_tag.is_none() && version.is_none() {
+    let url = format!("{}/{}", input.bucket, object.location);
+    if object.e_tag.is_none() && object.version.is_none() {
         return Err(Error::new(Code::BadProject, format!("cannot pin {url}"))
             .with_detail("the server reports neither an ETag nor a version")
             .with_help("download the data, and pass its path"));
     }
 
-    let e_tag = e_tag.map(|e_tag| unquoted(&e_tag).to_owned());
-    let object = BucketObject {
+    let pinned = BucketObject {
         url,
-        e_tag,
-        version,
+        e_tag: object.e_tag.map(|e_tag| unquoted(&e_tag).to_owned()),
+        version: object.version,
     };
-    let hash = object.identity(size);
-    let location = FileLocation::Bucket(Arc::new(object));
     Ok(FileContent {
-        hash,
-        size,
+        hash: pinned.identity(object.size),
+        size: object.size,
         is_executable: false,
-        location,
+        location: FileLocation::Bucket(Arc::new(pinned)),
     })
 }
 

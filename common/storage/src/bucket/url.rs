@@ -68,22 +68,14 @@ pub enum AllowedInputs {
 
 impl AllowedInputs {
     pub(super) fn check(&self, url: &ObjectUrl) -> Result<(), Error> {
-        match self {
-            AllowedInputs::Below(prefixes)
-                if !prefixes.iter().any(|prefix| prefix.contains(url)) =>
-            {
-                let parent = ObjectUrl {
-                    key: url.key.parent().unwrap_or_default(),
-                    ..url.clone()
-                };
-                Err(
-                    Error::new(Code::Forbidden, format!("this worker may not read {url}"))
-                        .with_help(format!(
-                            "ask the operator to start the worker with `--allow-input {parent}`"
-                        )),
-                )
-            }
-            _ => Ok(()),
+        let AllowedInputs::Below(prefixes) = self else {
+            return Ok(());
+        };
+        if prefixes.iter().any(|prefix| prefix.contains(url)) {
+            return Ok(());
         }
+        let parent = format!("{}/{}", url.bucket, url.key.parent().unwrap_or_default());
+        let help = format!("ask the operator to start the worker with `--allow-input {parent}`");
+        Err(Error::new(Code::Forbidden, format!("this worker may not read {url}")).with_help(help))
     }
 }

@@ -18,6 +18,7 @@ use dagmar_types::lease::LogRange;
 use dagmar_types::namespace::Namespace;
 use thiserror::Error;
 
+use crate::files::if_exists;
 use crate::log_segments::{LogOwner, LogText, chunk};
 
 /// The size of one read; larger than any chunk.
@@ -30,7 +31,7 @@ pub enum LogSegmentError {
     #[error("log segment {0} not found")]
     Missing(u32),
     #[error("cannot read a log segment: {0}")]
-    Read(io::Error),
+    Read(#[from] io::Error),
     #[error("log segment {0} is corrupt: it {1}")]
     Damaged(u32, EnvelopeError),
     #[error("log segment {0} is corrupt: a chunk of {1} bytes exceeds the limit")]
@@ -77,18 +78,14 @@ pub fn read(
         return Ok(());
     }
     let range = location.offset..location.offset.saturating_add(location.length);
-    walk(
-        directory,
-        location.segment,
-        range,
-        &mut |_, owner, records| {
-            if owner.fence == fence {
-                for text in records {
-                    visit(text);
-                }
+    let mut visit_chunk = |_, owner: LogOwner, records: chunk::ChunkRecords<'_>| {
+        if owner.fence == fence {
+            for text in records {
+                visit(text);
             }
-        },
-    )
+        }
+    };
+    walk(directory, location.segment, range, &mut visit_chunk)
 }
 
 /// Reads the output of an attempt without an outcome, whose worker was killed. A torn chunk at the
@@ -144,45 +141,30 @@ pub fn redact(
     attempts: &SortedSet<Fence>,
     since: SystemTime,
 ) -> Result<(), LogSegmentError> {
-    let stat =
-        fs::metadata(segment_path(directory, number)).and_then(|metadata| metadata.modified());
-    if stat.map_err(LogSegmentError::Read)? < since {
-        return Ok(());
-    }
-
-    let chunks = chunks_in(directory, number)?;
-    let mut chunks = chunks
-        .iter()
-        .filter(|(owner, _)| owner.namespace == *namespace && attempts.contains(&owner.fence))
-        .peekable();
-    if chunks.peek().is_none() {
-        return Ok(());
-    }
-
     let path = segment_path(directory, number);
-    let file = File::options()
-        .read(true)
-        .write(true)
-        .open(path)
-        .map_err(LogSegmentError::Read)?;
-    let written = file
-        .metadata()
-        .and_then(|stat| stat.modified())
-        .map_err(LogSegmentError::Read)?;
+    if fs::metadata(&path)?.modified()? < since {
+        return Ok(());
+    }
+
+    let mut chunks = chunks_in(directory, number)?;
+    chunks.retain(|(owner, _)| owner.namespace == *namespace && attempts.contains(&owner.fence));
+    if chunks.is_empty() {
+        return Ok(());
+    }
+
+    let file = File::options().read(true).write(true).open(path)?;
+    let written = file.metadata()?.modified()?;
     for (_, range) in chunks {
         let mut bytes = vec![0; (range.end - range.start) as usize];
-        file.read_exact_at(&mut bytes, range.start)
-            .map_err(LogSegmentError::Read)?;
+        file.read_exact_at(&mut bytes, range.start)?;
         let redacted =
             chunk::redacted(&bytes).map_err(|error| LogSegmentError::Damaged(number, error))?;
-        file.write_all_at(&redacted, range.start)
-            .map_err(LogSegmentError::Read)?;
+        file.write_all_at(&redacted, range.start)?;
     }
 
     // Restore the modification time, or redaction would postpone the segment's removal.
-    file.set_modified(written)
-        .and_then(|()| file.sync_all())
-        .map_err(LogSegmentError::Read)
+    file.set_modified(written)?;
+    Ok(file.sync_all()?)
 }
 
 /// Whether these segments contain the whole range, starting with a chunk of its attempt.
@@ -222,7 +204,7 @@ fn search_chunks(
     directory: &Path,
     mut visit: impl FnMut(u32, Range<u64>, LogOwner, chunk::ChunkRecords<'_>),
 ) -> Result<(), LogSegmentError> {
-    for segment in segments_in(directory).map_err(LogSegmentError::Read)? {
+    for segment in segments_in(directory)? {
         walk_segment(directory, segment, &mut |range, owner, records| {
             visit(segment, range, owner, records);
         })?;
@@ -243,13 +225,6 @@ fn walk_segment(
     }
 }
 
-fn open_segment(directory: &Path, number: u32) -> Result<File, LogSegmentError> {
-    File::open(segment_path(directory, number)).map_err(|error| match error.kind() {
-        io::ErrorKind::NotFound => LogSegmentError::Missing(number),
-        _ => LogSegmentError::Read(error),
-    })
-}
-
 /// Visits the chunks in `range`, which must start at a chunk. If the file ends before the range
 /// does, or either ends within a chunk, the error is `Torn`.
 fn walk(
@@ -258,7 +233,8 @@ fn walk(
     range: Range<u64>,
     visit: &mut dyn FnMut(Range<u64>, LogOwner, chunk::ChunkRecords<'_>),
 ) -> Result<(), LogSegmentError> {
-    let file = open_segment(directory, number)?;
+    let file = if_exists(File::open(segment_path(directory, number)))?;
+    let file = file.ok_or(LogSegmentError::Missing(number))?;
 
     // The buffer is no larger than the range, because a reader may visit thousands of attempts that
     // each wrote little.

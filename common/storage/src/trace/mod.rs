@@ -256,8 +256,7 @@ impl Trace {
 
     /// What the step left at a path, if it wrote or deleted it.
     pub fn written_state(&self, path: &TracedPath) -> Option<&FileState> {
-        let index = self.writes.binary_search_by(|write| write.path.cmp(path));
-        Some(&self.writes[index.ok()?].state)
+        written_state(&self.writes, path)
     }
 
     /// False if the step may have read or written files that the trace does not have.
@@ -349,6 +348,7 @@ impl Listing {
 }
 
 impl Observation {
+    /// The hash of the file or the module that the step has read.
     pub fn hash(&self) -> Option<Digest> {
         self.state().hash()
     }
@@ -445,4 +445,16 @@ impl TracedCode {
             .binary_search_by(|(other, _)| other.cmp(path))
             .ok()
     }
+}
+
+/// What the sorted `writes` have left at a path.
+pub fn written_state<'w>(writes: &'w [Write], path: &TracedPath) -> Option<&'w FileState> {
+    let index = writes.binary_search_by(|write| write.path.cmp(path)).ok()?;
+    Some(&writes[index].state)
+}
+
+/// Those of the sorted `inputs` that are at a path.
+pub fn inputs_at<'i>(inputs: &'i [Input], path: &TracedPath) -> impl Iterator<Item = &'i Input> {
+    let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
+    rest.iter().take_while(move |input| input.path == *path)
 }

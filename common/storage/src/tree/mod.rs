@@ -25,12 +25,13 @@ use std::collections::HashMap;
 use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
+use std::sync::Arc;
 
 use dagmar_types::collections::SortedSet;
 
 pub use content_stream::ContentStream;
 pub use contents::{ContentReader, StoredContents};
-use dagmar_types::data::{FileContent, FileLocation, TreeRef, display_path};
+use dagmar_types::data::{FileContent, FileLocation, Pack, TreeRef, display_path};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, Sha256};
 use dagmar_types::limits::{
@@ -408,4 +409,16 @@ fn too_large_together() -> Error {
 pub fn escapes_directory(path: &Path) -> Error {
     let message = format!("`{}` is outside the working directory", display_path(path));
     Error::new(Code::BadProject, message).with_detail("the path follows a symbolic link")
+}
+
+/// A tree keeps small files only in packs, so it describes a small blob as a pack of one file.
+pub fn as_tree_content(mut content: FileContent) -> FileContent {
+    if content.location == FileLocation::Blob && content.size <= PACKED_FILE_BYTES_MAX {
+        let pack = Arc::new(Pack {
+            blob: content.hash,
+            size: content.size as u32,
+        });
+        content.location = FileLocation::Packed { pack, offset: 0 };
+    }
+    content
 }

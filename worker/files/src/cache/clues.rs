@@ -20,7 +20,7 @@ use dagmar_storage::log_segments::{self, LogStream};
 use dagmar_storage::regular_file;
 use dagmar_storage::trace::{
     ChangedFile, ChangedVariable, Clues, Doubt, FileOrigin, FileState, Input, Listing,
-    ListingFilter, Observation, Trace, TracedPath, VaryingEntry,
+    ListingFilter, Observation, Trace, TracedPath, VaryingEntry, inputs_at,
 };
 use dagmar_tracer::{FileUpdate, IgnoreRules, SideFiles};
 use dagmar_types::artifact::{escape_wildcards, pattern_of_name};
@@ -194,7 +194,7 @@ impl Execution<'_> {
         let key = file_version_entry(&update.path, before);
         let entry = self.trial.workspaces.read_entry(key).unwrap_or_default();
         let left_last_time = last.and_then(|last| last.written_state(&update.path));
-        let found = input_at(self.trace, &update.path).and_then(content_hash);
+        let found = read_hash(self.trace, &update.path);
         let is_own = found.is_some() && found == left_last_time.and_then(FileState::hash);
 
         match entry.results.first() {
@@ -300,11 +300,11 @@ impl Execution<'_> {
             return false;
         }
         self.trace.inputs.iter().all(|input| {
-            let Some(hash) = content_hash(input) else {
+            let Some(hash) = input.observed.hash() else {
                 return true;
             };
             let written = last.written_state(&input.path).and_then(FileState::hash);
-            let read = input_at(last, &input.path).and_then(content_hash);
+            let read = read_hash(last, &input.path);
             let is_same = match written.or(read) {
                 Some(earlier) => earlier == hash,
                 // A file may be read for the first time only because a side file exists now.
@@ -373,7 +373,7 @@ impl Execution<'_> {
         for input in &self.trace.inputs {
             if let Some(repository) = repository_of(&input.path)
                 && let Some(earlier) = input_at(last, &input.path)
-                && content_hash(earlier) != content_hash(input)
+                && earlier.observed.hash() != input.observed.hash()
             {
                 changed.insert(repository);
             }
@@ -459,7 +459,7 @@ impl Execution<'_> {
         let mut installations = Installations::new(self.trial.project);
         let inputs = self.trace.inputs.iter();
         let files = inputs
-            .filter(|input| input.path.is_in_project() && content_hash(input).is_some())
+            .filter(|input| input.path.is_in_project() && input.observed.hash().is_some())
             .filter(|input| !self.may_be_side_file(&input.path))
             .filter(|input| !installations.contains(&input.path));
         for input in files.take(SEARCHED_FILES_MAX) {
@@ -527,7 +527,7 @@ fn wrote_directory(trace: &Trace, path: &TracedPath) -> bool {
 
 /// Whether an input has the content that the last execution, or one before it, wrote there.
 fn is_own_file(input: &Input, last: &Trace) -> bool {
-    let Some(hash) = content_hash(input) else {
+    let Some(hash) = input.observed.hash() else {
         return false;
     };
     match last.written_state(&input.path) {
@@ -547,30 +547,19 @@ fn was_added(path: &TracedPath, last: &Trace) -> bool {
         .is_some_and(|listing| listing.names.iter().all(|name| parent.join(name) != *path))
 }
 
-fn inputs_at<'t>(trace: &'t Trace, path: &TracedPath) -> impl Iterator<Item = &'t Input> {
-    let first = trace.inputs.partition_point(|input| input.path < *path);
-    trace.inputs[first..]
-        .iter()
-        .take_while(move |input| input.path == *path)
+fn read_hash(trace: &Trace, path: &TracedPath) -> Option<Digest> {
+    input_at(trace, path)?.observed.hash()
 }
 
 fn input_at<'t>(trace: &'t Trace, path: &TracedPath) -> Option<&'t Input> {
-    inputs_at(trace, path).next()
+    inputs_at(&trace.inputs, path).next()
 }
 
 fn full_listing<'t>(trace: &'t Trace, directory: &TracedPath) -> Option<&'t Listing> {
-    inputs_at(trace, directory).find_map(|input| match &input.observed {
+    inputs_at(&trace.inputs, directory).find_map(|input| match &input.observed {
         Observation::Listing(listing) if listing.filter == ListingFilter::All => Some(listing),
         _ => None,
     })
-}
-
-fn content_hash(input: &Input) -> Option<Digest> {
-    match &input.observed {
-        Observation::State(state) => state.hash(),
-        Observation::Module(hash) => Some(*hash),
-        _ => None,
-    }
 }
 
 fn contains_word(texts: &[String], word: &str) -> bool {

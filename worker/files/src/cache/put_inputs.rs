@@ -10,7 +10,9 @@ use std::path::{Path, PathBuf};
 use dagmar_environment::host::run_as;
 use dagmar_environment::task::location::task_directory;
 use dagmar_inputs::FileView;
-use dagmar_storage::trace::{FileState, Input, Observation, TracedPath, Write};
+use dagmar_storage::trace::{
+    FileState, Input, Observation, TracedPath, Write, inputs_at, written_state,
+};
 use dagmar_storage::tree::Found;
 use dagmar_tracer::Observed;
 use dagmar_types::artifact::PathPattern;
@@ -156,17 +158,10 @@ impl Trial<'_> {
     }
 }
 
-fn written_state<'w>(writes: &'w [Write], path: &TracedPath) -> Option<&'w FileState> {
-    let index = writes.binary_search_by(|write| write.path.cmp(path)).ok()?;
-    Some(&writes[index].state)
-}
-
 /// Whether the sorted `inputs` record what the disk has at a path.
 fn is_input(inputs: &[Input], path: &TracedPath) -> bool {
-    let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
-    let mut same = rest.iter().take_while(|input| input.path == *path);
     // A module counts by its fingerprint, not by the bytes that `put` stores.
-    same.any(|input| !matches!(input.observed, Observation::Module(_)))
+    inputs_at(inputs, path).any(|input| !matches!(input.observed, Observation::Module(_)))
 }
 
 fn join_normalized(directory: &TracedPath, path: &Path) -> TracedPath {

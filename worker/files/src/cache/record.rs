@@ -23,7 +23,7 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::references::BlobUse;
 use dagmar_storage::trace::{
     Doubt, FileState, Input, Observation, Precondition, Prior, SharedInputs, StepKey, Trace,
-    TracedCode, TracedPath, TracedResult, Write,
+    TracedCode, TracedPath, TracedResult, Write, written_state,
 };
 use dagmar_storage::tree::BlobSink;
 use dagmar_supervisor::masks::Masks;
@@ -709,8 +709,7 @@ impl Recorder<'_> {
         // `AbsentOrOwn` holds the plain hash of the written file, which would bypass the salt.
         for Input { path, observed } in &mut trace.inputs {
             if matches!(observed, Observation::AbsentOrOwn(_))
-                && let Ok(index) = trace.writes.binary_search_by(|write| write.path.cmp(path))
-                && matches!(trace.writes[index].state, FileState::Credential(_))
+                && let Some(FileState::Credential(_)) = written_state(&trace.writes, path)
             {
                 *observed = Observation::State(FileState::Absent);
             }

@@ -17,7 +17,7 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::disk_space::Footprint;
 use dagmar_storage::tree::{
     BlobSink, Entry, EntryKind, Found, PACKED_FILE_BYTES_MAX, PackSize, StoredTree, TreeWriter,
-    Walk, changed_while_stored, stays_inside,
+    Walk, as_tree_content, changed_while_stored, stays_inside,
 };
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::data::{FileContent, FileLocation, Pack};
@@ -306,29 +306,14 @@ impl Copier<'_> {
     }
 }
 
-/// Each piece is a blob of its own. A tree keeps small files only in packs, so a small piece is
-/// described as a pack of one file.
+/// Each piece is a blob of its own.
 fn describe_piece(bytes: &[u8]) -> FileContent {
-    let hash = Digest::of(bytes);
-    let size = bytes.len() as u64;
-    let location = if size > PACKED_FILE_BYTES_MAX {
-        FileLocation::Blob
-    } else {
-        let pack = Pack {
-            blob: hash,
-            size: size as u32,
-        };
-        FileLocation::Packed {
-            pack: pack.into(),
-            offset: 0,
-        }
-    };
-    FileContent {
-        hash,
-        size,
+    as_tree_content(FileContent {
+        hash: Digest::of(bytes),
+        size: bytes.len() as u64,
         is_executable: false,
-        location,
-    }
+        location: FileLocation::Blob,
+    })
 }
 
 /// Reads exactly `length` bytes, into a buffer that has room for a trailer.

@@ -642,10 +642,7 @@ impl Inner {
         }
 
         let mut bytes = vec![0; length];
-        segment
-            .file
-            .read_exact_at(&mut bytes, offset)
-            .map_err(LogSegmentError::Read)?;
+        segment.file.read_exact_at(&mut bytes, offset)?;
         Ok(bytes)
     }
 }
@@ -733,8 +730,7 @@ impl LogStore {
         // Redaction reads the files, so it would miss chunks that still wait in memory.
         self.flush_sealed();
         let directory = self.directory();
-        let numbers = segments_in(&directory).map_err(LogSegmentError::Read)?;
-        for number in numbers {
+        for number in segments_in(&directory)? {
             redact(&directory, number, namespace, attempts, since)?;
         }
         Ok(())
