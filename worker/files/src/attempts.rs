@@ -565,7 +565,6 @@ impl Workspaces {
         self.attempts.create_scratch(&scratch).map_err(to_error)?;
         let file = untrusted_files::create(&scratch, OBJECTS_FILE).map_err(to_error)?;
 
-        let reader = self.value_reader(&attempt.start);
         let written = parameters::write_file(&objects, &reader, &Value::clone, file);
         written.map_err(|error| match error {
             WriteError::Value { error, .. } => *error,

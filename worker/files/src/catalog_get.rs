@@ -7,7 +7,7 @@ use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{self, Tree};
 use dagmar_types::artifact::{Artifact, PathPattern};
 use dagmar_types::error::{Code, Error};
-use dagmar_types::formatting::artifact_name;
+use dagmar_types::formatting::{artifact_name, format_first_names};
 use dagmar_types::graph::Catalog;
 use dagmar_types::limits::TREE_MEMORY_BYTES_MAX;
 
@@ -69,13 +69,8 @@ fn not_found(pattern: &str, available: &[Artifact]) -> Error {
     let mut names: Vec<String> = available.iter().map(artifact_name).collect();
     names.sort();
     names.dedup();
-    let more = match names.len().saturating_sub(LISTED_MAX) {
-        0 => String::new(),
-        more => format!(" and {more} more"),
-    };
+    let count = names.len() as u64;
     names.truncate(LISTED_MAX);
-    error.with_detail(format!(
-        "artifacts of earlier steps: {}{more}",
-        names.join(", ")
-    ))
+    let names = format_first_names(&names, count);
+    error.with_detail(format!("artifacts of earlier steps: {names}"))
 }

@@ -192,16 +192,13 @@ fn admit(
     line: &[u8],
 ) -> Result<(), Refusal> {
     let workspaces = workspaces.upgrade().ok_or(Refusal::Busy)?;
-    let Request {
-        token,
-        channel,
-        value_bytes,
-        subject,
-    } = serde_json::from_slice(line).or(Err(Refusal::UnknownStep))?;
-    let fence = key.authenticate(&token).ok_or(Refusal::UnknownStep)?;
+    let request: Request = serde_json::from_slice(line).or(Err(Refusal::UnknownStep))?;
+    let fence = key
+        .authenticate(&request.token)
+        .ok_or(Refusal::UnknownStep)?;
     let attempt = workspaces.attempts.get(fence).ok_or(Refusal::UnknownStep)?;
 
-    if let Some(position) = channel {
+    if let Some(position) = request.channel {
         return admit_channel(
             &workspaces,
             key,
@@ -211,7 +208,7 @@ fn admit(
             stream,
         );
     }
-    let subject = subject.ok_or(Refusal::UnknownStep)?;
+    let subject = request.subject.ok_or(Refusal::UnknownStep)?;
 
     let permit = budgets.requests.take(fence, |holders| {
         let own = holders.iter().filter(|holder| **holder == fence).count();
@@ -225,7 +222,7 @@ fn admit(
             attempt,
             stream: &stream,
             key,
-            value_bytes,
+            value_bytes: request.value_bytes,
         };
         // If a connection ends early, its client makes another.
         if serve(session, subject).is_ok() {
@@ -336,9 +333,12 @@ fn covers(declared: &str, requested: &str) -> bool {
         && PathPattern::new(declared).is_ok_and(|pattern| pattern.matches(requested))
 }
 
+#[derive(Debug, thiserror::Error)]
 enum Failure {
-    Connection(io::Error),
-    Data(Error),
+    #[error(transparent)]
+    Connection(#[from] io::Error),
+    #[error(transparent)]
+    Data(#[from] Error),
 }
 
 struct Session<'a> {
@@ -367,11 +367,8 @@ impl Session<'_> {
 
     /// Sends each reference in a parameter: with a path, or with the open blob of an object.
     fn send_parameter(&self, name: &str) -> Result<(), Failure> {
-        let Session {
-            workspaces,
-            attempt,
-            ..
-        } = self;
+        let workspaces = self.workspaces;
+        let attempt = &self.attempt;
         let Some(value) = attempt.start.scope.get(name) else {
             return Ok(());
         };
@@ -381,7 +378,7 @@ impl Session<'_> {
 
         self.retry(|| workspaces.prefetch(&large_value::references_in(value)))?;
         for list in workspaces.value_reader(&attempt.start).data_lists(value) {
-            self.send_references(&list.map_err(Failure::Data)?.references)?;
+            self.send_references(&list?.references)?;
         }
 
         // The arguments of a resident process must outlive this attempt. The process asks for them
@@ -400,12 +397,8 @@ impl Session<'_> {
     }
 
     fn send_references(&self, references: &[DataRef]) -> Result<(), Failure> {
-        let Session {
-            workspaces,
-            attempt,
-            stream,
-            ..
-        } = self;
+        let workspaces = self.workspaces;
+        let attempt = &self.attempt;
         let objects: Vec<Digest> = references
             .iter()
             .filter(|reference| matches!(reference, DataRef::Object { .. }))
@@ -424,19 +417,15 @@ impl Session<'_> {
             };
             let path = path.as_ref().map(|path| path.as_os_str().as_bytes());
             let message = json!({ "reference": reference.to_value().to_json(), "path": path });
-            reply(stream, &message, blob.as_ref()).map_err(Failure::Connection)?;
+            self.send(&message, blob.as_ref())?;
         }
         Ok(())
     }
 
     /// Sends the matching files, unless `catalog.get` has put them in the step's directory.
     fn send_artifacts(&self, text: &str) -> Result<(), Failure> {
-        let Session {
-            workspaces,
-            attempt,
-            stream,
-            ..
-        } = self;
+        let workspaces = self.workspaces;
+        let attempt = &self.attempt;
         let declared = &attempt.start.task.catalog.get;
         if declared.iter().any(|pattern| covers(pattern, text)) {
             return Ok(());
@@ -446,14 +435,12 @@ impl Session<'_> {
         };
 
         if attempt.start.task.is_traced() {
-            lock(&attempt.requests)
-                .add_pattern(text)
-                .map_err(Failure::Data)?;
+            lock(&attempt.requests).add_pattern(text)?;
         }
 
         let artifacts = attempt.start.scope.artifacts();
-        let tree = self.retry(|| tree::select(*workspaces, &artifacts, &pattern))?;
-        let mut reader = ContentReader::new(*workspaces);
+        let tree = self.retry(|| tree::select(workspaces, &artifacts, &pattern))?;
+        let mut reader = ContentReader::new(workspaces);
         self.retry(|| reader.prefetch(tree.files().map(|(_, content)| content)))?;
         for entry in tree.entries() {
             let content = entry.content().or_else(|| tree.resolve_file(&entry.path));
@@ -462,10 +449,7 @@ impl Session<'_> {
             let Some(content) = content.filter(|content| content.is_available()) else {
                 continue;
             };
-            let file = self.retry(|| reader.open(content))?;
-            let path = entry.path.as_os_str().as_bytes();
-            let message = json!({ "path": path, "is_executable": content.is_executable });
-            reply(stream, &message, Some(&file)).map_err(Failure::Connection)?;
+            self.send_file(&mut reader, &entry.path, content)?;
         }
         Ok(())
     }

@@ -220,16 +220,8 @@ impl Stages {
     /// The workspace of a trial that an earlier daemon started; None if it runs in place.
     pub fn adopt_workspace(&self, fence: Fence) -> Option<Workspace> {
         let path = self.workspaces.workspace_of(fence);
-        if !path.exists() {
-            return None;
-        }
-        let prepared = PreparedWorkspace {
-            bytecode: None,
-            path,
-            copy: None,
-            python: Box::new(Ok(None)),
-        };
-        Some(self.workspace(prepared))
+        path.exists()
+            .then(|| self.workspace(PreparedWorkspace::new(path, Ok(None))))
     }
 
     fn workspace(&self, prepared: PreparedWorkspace) -> Workspace {
@@ -550,14 +542,10 @@ impl Stages {
         if let Some(input) = self.cancel_preparation(fence) {
             return Some(input);
         }
-        let PendingPublish {
-            outcome,
-            is_awaited,
-            ..
-        } = self.publishing.remove(&fence)?;
-        is_awaited.store(false, Ordering::Relaxed);
+        let publishing = self.publishing.remove(&fence)?;
+        publishing.is_awaited.store(false, Ordering::Relaxed);
         self.abandon_resident(fence);
-        Some(AgentInput::ProcessEnded(outcome))
+        Some(AgentInput::ProcessEnded(publishing.outcome))
     }
 
     /// The next trial that has passed a stage. The results of abandoned trials are skipped.
@@ -569,7 +557,9 @@ impl Stages {
                 }
                 JobResult::CacheHit(outcome, unused) => self.finish_cache_hit(outcome, unused),
                 JobResult::FromProcess(input) => Some(StagedTrial::Running(input)),
-                JobResult::Postponed(fence) => self.finish_postponed(fence),
+                JobResult::Postponed(fence) => self
+                    .end_preparation(fence)
+                    .then_some(StagedTrial::Postponed(fence)),
                 JobResult::SmallUploadStarted(fence) => self
                     .may_upload_in_background(fence)
                     .then_some(StagedTrial::Uploading(fence)),
@@ -602,31 +592,25 @@ impl Stages {
             Err(error) => Err(error),
         };
 
-        if self.preparing.remove(&start.fence) {
-            if let Some((locks, lock)) = self.locks.as_mut().zip(lock) {
-                locks.hold(start.fence, lock);
-            }
-            return Some(StagedTrial::Prepared(start, workspace));
+        if !self.end_preparation(start.fence) {
+            return None;
         }
-
-        self.release_abandoned(start.fence);
-        None
+        if let Some((locks, lock)) = self.locks.as_mut().zip(lock) {
+            locks.hold(start.fence, lock);
+        }
+        Some(StagedTrial::Prepared(start, workspace))
     }
 
-    /// None if the trial was abandoned meanwhile.
-    fn finish_postponed(&mut self, fence: Fence) -> Option<StagedTrial> {
+    /// Returns false if the trial was abandoned meanwhile.
+    fn end_preparation(&mut self, fence: Fence) -> bool {
         if self.preparing.remove(&fence) {
-            return Some(StagedTrial::Postponed(fence));
+            return true;
         }
-        self.release_abandoned(fence);
-        None
-    }
-
-    /// An abandoned attempt was released already, but its job may have registered it again since.
-    fn release_abandoned(&self, fence: Fence) {
+        // An abandoned attempt was released already, but its job may have registered it again since.
         for scratch in self.workspaces.attempts.release(fence) {
             self.jobs.send(Job::Remove(scratch));
         }
+        false
     }
 
     /// Whether there is room for the results of one more trial. While the store does not keep up,

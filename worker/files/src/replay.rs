@@ -117,12 +117,8 @@ impl Workspaces {
                 ReplayMode::IfUnaffected => None,
                 ReplayMode::Optional => {
                     let step = RecordedStep::default();
-                    Some(replayed_success(
-                        start,
-                        &step,
-                        original_step,
-                        ReplayStatus::default(),
-                    ))
+                    let status = ReplayStatus::default();
+                    Some(replayed_success(start, &step, original_step, status))
                 }
                 ReplayMode::Required => {
                     let reason = format!("not run, and {run} has no result for this step");
@@ -155,16 +151,18 @@ impl Workspaces {
         }
 
         // In a copy of the project, later steps get only artifacts, and fetch them themselves.
-        let mut unrestored = Vec::new();
+        let mut unrestored = SortedSet::new();
         if self.is_in_place(start) {
-            unrestored = self.restore_recorded(start, &recording, step, trace.as_ref())?;
+            if let Some(trace) = &trace {
+                unrestored.extend(self.restore_traced_writes(&recording, trace)?);
+            }
+            unrestored.extend(self.restore_recorded_artifacts(start, step)?);
         }
         changes.truncate(LISTED_MAX);
-        unrestored.truncate(LISTED_MAX);
         let status = ReplayStatus {
             is_recorded: true,
             changes,
-            unrestored,
+            unrestored: unrestored.into_iter().take(LISTED_MAX).collect(),
         };
         Ok(Some(replayed_success(start, step, original_step, status)))
     }
@@ -266,22 +264,6 @@ impl Workspaces {
     }
 
     /// Writes what the step left in the project, and returns the paths that are not stored.
-    fn restore_recorded(
-        &self,
-        start: &StartTrial,
-        recording: &Recording,
-        step: &RecordedStep,
-        trace: Option<&Trace>,
-    ) -> Result<Vec<String>, Error> {
-        let mut unrestored = SortedSet::new();
-        if let Some(trace) = trace {
-            unrestored.extend(self.restore_traced_writes(recording, trace)?);
-        }
-        unrestored.extend(self.restore_recorded_artifacts(start, step)?);
-        Ok(unrestored.into_iter().collect())
-    }
-
-    /// Returns the paths that could not be restored.
     fn restore_traced_writes(
         &self,
         recording: &Recording,
@@ -483,8 +465,10 @@ impl<'a> ValueComparison<'a> {
 
     /// An artifact that the step's record omits matters only if the step may have asked for it.
     fn is_same_artifact(&self, key: &str, value: &Value) -> bool {
-        self.matches_recorded(key, value)
-            .unwrap_or_else(|| !self.fetches_artifacts || self.occurs_in_original(key, value))
+        match self.step.inputs.get(key) {
+            Some(recorded) => *recorded == fingerprint(key, value),
+            None => !self.fetches_artifacts || self.occurs_in_original(key, value),
+        }
     }
 
     fn is_same_parameter(&self, key: &Arc<str>, value: &Value) -> bool {
@@ -523,12 +507,6 @@ impl<'a> ValueComparison<'a> {
         parameters::lists(scope, maps)
             .iter()
             .all(|(name, list)| self.had_parameter(name, list))
-    }
-
-    /// None if the record of the step omits this value.
-    fn matches_recorded(&self, key: &str, value: &Value) -> Option<bool> {
-        let recorded = self.step.inputs.get(key)?;
-        Some(*recorded == fingerprint(key, value))
     }
 
     /// Whether any step of the original had this value.

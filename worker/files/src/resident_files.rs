@@ -228,13 +228,7 @@ impl Stages {
             return None;
         }
 
-        let prepared = PreparedWorkspace {
-            path: PathBuf::new(),
-            copy: None,
-            bytecode: None,
-            python: python.into(),
-        };
-        let mut workspace = self.workspace(prepared);
+        let mut workspace = self.workspace(PreparedWorkspace::new(PathBuf::new(), python));
         workspace.resident = Some(files);
         Some(workspace)
     }
@@ -249,14 +243,7 @@ impl Stages {
             adopted.unwrap_or_else(|| self.resident_files(process_set, kind, has_directory));
         self.assign_resident(start, &files);
         let path = self.workspaces.workspace_of(start.fence);
-        let python = Box::new(Ok(None));
-        let prepared = PreparedWorkspace {
-            path,
-            copy: None,
-            bytecode: None,
-            python,
-        };
-        let mut workspace = self.workspace(prepared);
+        let mut workspace = self.workspace(PreparedWorkspace::new(path, Ok(None)));
         workspace.resident = Some(files);
         workspace
     }

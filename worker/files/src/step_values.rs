@@ -57,14 +57,10 @@ impl Workspaces {
             task: &attempt.start.task,
             kinds: &attempt.start.kinds,
             step: PutSource {
-                directory: &channel.project,
                 has_succeeded: true,
-                project: None,
-                disposable: None,
-                preserved: None,
                 inputs: &input_paths,
                 masks: channel.masks.as_ref(),
-                recorder: None,
+                ..PutSource::live(&channel.project)
             },
             scratch: &attempt.scratch,
             has_ended: false,

@@ -10,7 +10,7 @@ use std::{fs, thread};
 
 use dagmar_storage::is_unmodified_input;
 use dagmar_types::artifact::PathPattern;
-use dagmar_types::formatting::format_bytes;
+use dagmar_types::formatting::{format_bytes, format_first_names};
 
 /// This directory is ignored, as are hidden files.
 const PYCACHE_DIR: &str = "__pycache__";
@@ -47,11 +47,10 @@ pub fn summary(directory: &Path, stored: Stored<'_>) -> Option<String> {
         .iter()
         .take(LISTED_MAX)
         .map(|UnstoredFile { size, path }| format!("{path} ({})", format_bytes(*size)));
-    let mut text = listed.collect::<Vec<_>>().join(", ");
-    if unstored.len() > LISTED_MAX {
-        text += &format!(" and {} more", unstored.len() - LISTED_MAX);
-    }
-    Some(text)
+    Some(format_first_names(
+        &Vec::from_iter(listed),
+        unstored.len() as u64,
+    ))
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.

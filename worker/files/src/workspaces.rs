@@ -83,6 +83,18 @@ pub struct PreparedWorkspace {
     pub(crate) bytecode: Option<BytecodeKey>,
 }
 
+impl PreparedWorkspace {
+    /// A workspace without a copy of the project.
+    pub fn new(path: PathBuf, python: ResolvedEnvironment) -> PreparedWorkspace {
+        PreparedWorkspace {
+            path,
+            copy: None,
+            python: Box::new(python),
+            bytecode: None,
+        }
+    }
+}
+
 /// The places outside of its working directory from which an ended trial may store files.
 struct ExtraSources {
     scratch: PathBuf,
@@ -331,25 +343,16 @@ impl Workspaces {
             self.get_inputs(start, &directory)?;
             let secrets = self.secret_caches.for_trial(start);
             secrets.fetch_missing(&start.task, &directory, environment);
-            let python = Box::new(self.virtual_environment(&start.task, &directory));
-            return Ok(Some(PreparedWorkspace {
-                path,
-                copy: None,
-                python,
-                bytecode: None,
-            }));
+            let python = self.virtual_environment(&start.task, &directory);
+            return Ok(Some(PreparedWorkspace::new(path, python)));
         }
 
         let copy = self
             .fill_workspace(start, &path)
             .inspect_err(|_| self.remove(&path))?;
-        let python = Box::new(self.virtual_environment(&start.task, &path));
-        Ok(Some(PreparedWorkspace {
-            path,
-            copy,
-            python,
-            bytecode: None,
-        }))
+        let python = self.virtual_environment(&start.task, &path);
+        let workspace = PreparedWorkspace::new(path, python);
+        Ok(Some(PreparedWorkspace { copy, ..workspace }))
     }
 
     /// Creates a workspace with the project and the artifacts of a trial, and fetches its secrets.
@@ -584,7 +587,7 @@ impl Workspaces {
         // Commit only now: a blob that no outcome names would outlive its run.
         let blobs = writer.commit()?;
         if self.remote.is_some() && (!blobs.is_empty() || ended.task.is_traced()) {
-            on_upload(total_size(store, &blobs));
+            on_upload(store.sizes(&blobs).iter().map(|(_, size)| size).sum());
         }
         self.upload(outcome.fence, &blobs, is_awaited)?;
         Ok(outcome)
@@ -819,11 +822,6 @@ impl BlobSource for Workspaces {
     }
 }
 
-fn total_size(store: &BlobStore, blobs: &[Digest]) -> u64 {
-    let files = blobs.iter().flat_map(|blob| store.path(*blob).metadata());
-    files.map(|file| file.len()).sum()
-}
-
 /// Whether an outcome is small enough, with what tracing will add to it.
 pub(super) fn can_be_recorded(outcome: &Outcome, task: &Task) -> bool {
     let reserved = if task.is_traced() {
@@ -841,11 +839,8 @@ fn note_unstored_files(
     catalog: &Catalog,
     returned: &HashSet<PathBuf>,
 ) {
-    let patterns: Vec<_> = catalog
-        .put
-        .iter()
-        .filter_map(|text| PathPattern::new(text).ok())
-        .collect();
+    let declared = catalog.put.iter();
+    let patterns = Vec::from_iter(declared.flat_map(|text| PathPattern::new(text)));
     let stored = unstored_files::Stored {
         patterns: &patterns,
         returned,

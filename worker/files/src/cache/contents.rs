@@ -10,6 +10,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use dagmar_environment::container::secret_files;
 use dagmar_environment::host::{run_as, untrusted_files};
 use dagmar_storage::credential_files::{has_password, is_credential, is_private_state};
 use dagmar_storage::trace::{FileState, Input, Observation, TracedPath, Write};
@@ -60,20 +61,7 @@ pub struct Installations<'a> {
 
 impl<'a> SecretFiles<'a> {
     pub fn new(trial: &'a Trial<'a>, masks: Option<&'a Masks>) -> Self {
-        let secrets = &trial.start.task.secrets;
-        let others = secrets.other_sources.iter().map(|(source, _)| source);
-        let names =
-            std::iter::once(&secrets.source)
-                .chain(others)
-                .filter_map(|source| match source {
-                    SecretSource::Dotenv { file: name } | SecretSource::Files { folder: name } => {
-                        Some(name)
-                    }
-                    _ => None,
-                });
-        let paths = names
-            .filter(|name| !name.is_empty())
-            .map(|name| trial.project.join(name));
+        let paths = secret_files(&trial.start.task).map(|name| trial.project.join(name));
         let sources = run_as::impersonate(|| paths.map(|path| canonical(&path)).collect());
         SecretFiles {
             trial,

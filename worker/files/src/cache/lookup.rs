@@ -67,6 +67,15 @@ pub struct Miss {
     pub(super) fixed_key: Option<Digest>,
 }
 
+impl Miss {
+    fn because(reason: MissReason) -> Miss {
+        Miss {
+            reasons: vec![reason],
+            ..Miss::default()
+        }
+    }
+}
+
 /// A result that is valid for a trial.
 pub struct Hit {
     result: CachedResult,
@@ -146,10 +155,7 @@ impl Workspaces {
                 // A broken cache must not fail the step, which can simply run.
                 let reason = MissReason::failed("the cache lookup failed", &error);
                 warn!("{reason}");
-                Miss {
-                    reasons: vec![reason],
-                    ..Miss::default()
-                }
+                Miss::because(reason)
             }
         };
         // The comparison takes a part of a result that it cannot download as a reason for a miss.
@@ -182,11 +188,7 @@ impl Trial<'_> {
         let found = match own {
             Some(hit) => Lookup::Hit(Box::new(hit)),
             None if reuse == Reuse::Nothing || task.cache.is_none() => {
-                let reasons = vec![MissReason::Forced];
-                Lookup::Miss(Box::new(Miss {
-                    reasons,
-                    ..Miss::default()
-                }))
+                Lookup::Miss(Box::new(Miss::because(MissReason::Forced)))
             }
             None => self.look_up(&fixed, &view)?,
         };
@@ -200,11 +202,8 @@ impl Trial<'_> {
                     Err(error) if self.workspaces.must_await_store(&error) => return Err(error),
                     Err(error) => MissReason::failed(NOT_RESTORED, &error),
                 };
-                Box::new(Miss {
-                    since,
-                    reasons: vec![reason],
-                    ..Miss::default()
-                })
+                let miss = Miss::because(reason);
+                Box::new(Miss { since, ..miss })
             }
         };
 
@@ -469,7 +468,8 @@ impl Trial<'_> {
         if reasons.is_empty() {
             reasons.push(match not_cacheable(&self.start.task, &trace) {
                 None if is_other_call => MissReason::OtherCall,
-                cause => MissReason::NotCached(cause.map(Box::new)),
+                None => MissReason::NotCached,
+                Some(cause) => MissReason::NotCacheable(Box::new(cause)),
             });
         }
         Ok(Some((result, reasons)))

@@ -149,28 +149,23 @@ impl Workspaces {
         ended: &EndedTrial,
         is_awaited: &AtomicBool,
     ) {
-        let Recording {
-            attempt,
-            project,
-            miss,
-            observed,
-        } = recording;
         // For an attached command, the supervisor has measured only the process that stood in for it.
         if attached::has_caller() {
             outcome.usage = None;
         }
         let has_clues = Cell::new(false);
-        let recorded = Trial::new(self, &attempt.start, &project).and_then(|trial| {
-            let masks = ended.masks.as_deref();
-            let recorder = Recorder {
-                trial: &trial,
-                attempt: &attempt,
-                masks,
-                is_awaited,
-                has_clues: &has_clues,
-            };
-            recorder.record(observed, miss.as_ref(), outcome)
-        });
+        let recorded =
+            Trial::new(self, &recording.attempt.start, &recording.project).and_then(|trial| {
+                let masks = ended.masks.as_deref();
+                let recorder = Recorder {
+                    trial: &trial,
+                    attempt: &recording.attempt,
+                    masks,
+                    is_awaited,
+                    has_clues: &has_clues,
+                };
+                recorder.record(recording.observed, recording.miss.as_ref(), outcome)
+            });
         self.file_hashes().save();
         let not_stored = recorded.unwrap_or_else(|error| {
             let reason = error_text("cannot store the trace", &error);
@@ -182,7 +177,7 @@ impl Workspaces {
         }
 
         let display = |reason: &String| display_reason(reason, ended.masks.as_deref());
-        let Miss { since, reasons, .. } = miss.unwrap_or_default();
+        let Miss { since, reasons, .. } = recording.miss.unwrap_or_default();
         let reasons = Vec::from_iter(reasons.iter().map(MissReason::to_string));
 
         // The outputs of the step may leave little room, so drop reasons until the status fits.
@@ -347,9 +342,19 @@ impl Recorder<'_> {
         if !shared.inputs.is_empty() {
             trace.shared_inputs = Some(put_bytes(&mut writer, shared.to_bytes())?);
         }
-        let stored = self.store_writes(&mut writer, &mut trace, outcome, is_cacheable);
+        // A cluster never restores files, and neither does a step that is up to date.
+        let is_restorable = is_cacheable && workspaces.remote.is_none() && !trace.has_updates();
+        let stored =
+            trial.store_writes(&mut writer, &trace.writes, &outcome.outputs, is_restorable);
+        let stored = stored.map(|root| trace.written_files = root);
         let not_stored = refusal.or(failure_text("cannot store the step's files", stored));
-        self.store_inputs(&mut writer, &mut trace, &secret_files);
+        match trial.store_inputs(&mut writer, &trace.inputs, &secret_files) {
+            Ok(root) => trace.input_files = root,
+            Err(error) => warn!(
+                "{}",
+                error_text("cannot store the inputs of a step", &error)
+            ),
+        }
         if has_succeeded {
             trace.result = Some(self.store_result(&mut writer, outcome)?);
         }
@@ -505,37 +510,6 @@ impl Recorder<'_> {
         });
         let checked = attached::check_repeatable(streams, is_whole && self.masks.is_none());
         checked.err().map(|reason| reason.to_string())
-    }
-
-    fn store_writes(
-        &self,
-        writer: &mut OutputWriter<'_>,
-        trace: &mut Trace,
-        outcome: &Outcome,
-        is_cacheable: bool,
-    ) -> Result<(), Error> {
-        let trial = self.trial;
-        // A cluster never restores files, and neither does a step that is up to date.
-        let is_restorable =
-            is_cacheable && trial.workspaces.remote.is_none() && !trace.has_updates();
-        trace.written_files =
-            trial.store_writes(writer, &trace.writes, &outcome.outputs, is_restorable)?;
-        Ok(())
-    }
-
-    fn store_inputs(
-        &self,
-        writer: &mut OutputWriter<'_>,
-        trace: &mut Trace,
-        secret_files: &SecretFiles<'_>,
-    ) {
-        match self.trial.store_inputs(writer, &trace.inputs, secret_files) {
-            Ok(root) => trace.input_files = root,
-            Err(error) => warn!(
-                "{}",
-                error_text("cannot store the inputs of a step", &error)
-            ),
-        }
     }
 
     fn store_result(

@@ -54,8 +54,7 @@ impl Session<'_> {
         let value = self.mask(channel, &received.value)?;
         let stored = self
             .workspaces
-            .store_step_data(&self.attempt, channel, name, &value)
-            .map_err(Failure::Data)?;
+            .store_step_data(&self.attempt, channel, name, &value)?;
         self.send(&json!({ "value": stored.raw_json() }), None)
     }
 
@@ -69,8 +68,7 @@ impl Session<'_> {
         let value = self.mask(channel, &received.value)?;
         let stored = self
             .workspaces
-            .store_step_text(&self.attempt, name, &value)
-            .map_err(Failure::Data)?;
+            .store_step_text(&self.attempt, name, &value)?;
         self.send(&json!({ "value": stored.raw_json() }), None)
     }
 
@@ -85,7 +83,7 @@ impl Session<'_> {
 
         let reader = self.workspaces.value_reader(&self.attempt.start);
         for list in reader.data_lists(&received.value) {
-            self.send_contents(&list.map_err(Failure::Data)?.references)?;
+            self.send_contents(&list?.references)?;
         }
         Ok(())
     }
@@ -108,18 +106,14 @@ impl Session<'_> {
         let turn = is_long.then(|| self.wait_for_turn());
 
         let mut stream = self.stream;
-        stream
-            .set_write_timeout(Some(CLIENT_TIMEOUT))
-            .map_err(Failure::Connection)?;
-        stream
-            .set_read_timeout(Some(CLIENT_TIMEOUT))
-            .map_err(Failure::Connection)?;
+        stream.set_write_timeout(Some(CLIENT_TIMEOUT))?;
+        stream.set_read_timeout(Some(CLIENT_TIMEOUT))?;
         // `reply` would discard the start of the value.
         send_first_reply(stream, &json!({ "ready": true }));
         let mut bytes = vec![0; self.value_bytes];
-        stream.read_exact(&mut bytes).map_err(Failure::Connection)?;
+        stream.read_exact(&mut bytes)?;
         // From here on the client may be silent for a good reason, while it copies a large file.
-        stream.set_read_timeout(None).map_err(Failure::Connection)?;
+        stream.set_read_timeout(None)?;
 
         let text = str::from_utf8(&bytes).map_err(|_| refusal("the value is not valid UTF-8"))?;
         let value = Value::parse(text).map_err(|_| refusal("the value is not valid JSON"))?;
@@ -231,7 +225,7 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn send_file(
+    pub(super) fn send_file(
         &self,
         reader: &mut ContentReader<'_>,
         path: &Path,
@@ -242,7 +236,7 @@ impl Session<'_> {
         self.send(&message, Some(&file))
     }
 
-    fn send(&self, message: &Json, file: Option<&File>) -> Result<(), Failure> {
+    pub(super) fn send(&self, message: &Json, file: Option<&File>) -> Result<(), Failure> {
         reply(self.stream, message, file).map_err(Failure::Connection)
     }
 }
