@@ -10,7 +10,6 @@ use std::os::fd::AsFd;
 
 use rustix::process::{Signal, WaitId, WaitIdOptions, waitid};
 
-use crate::control::TaskEnd;
 use crate::event_loop::Supervisor;
 use crate::fork_server::reap;
 use crate::limits::{
@@ -118,7 +117,7 @@ impl Supervisor {
         let Some(process) = self.process(task_index) else {
             return;
         };
-        let group = pid_of(process);
+        let group = process.leader();
         if process.mark_survivors_terminated() {
             // The process group already got TERM, but processes that left the group did not.
             let outside = survivors.iter().filter(|survivor| survivor.group != group);
@@ -200,7 +199,7 @@ impl Supervisor {
                 .output
                 .finish(|event| self.outgoing.push_lazily(event, flush_by));
             let exited = process.exited(task.fence, reaped.exit, at_us);
-            self.report_end_by(TaskEnd::Exited(exited), flush_by);
+            self.report_end_by(task.fence, Event::Exited(exited), flush_by);
         }
 
         if self.tasks.is_empty() {
@@ -223,7 +222,7 @@ impl Supervisor {
         let Some(process) = &task.process else {
             return Vec::new();
         };
-        let group = pid_of(process);
+        let group = process.leader();
         let in_cgroup = process.cgroup_members();
         let mut survivors = Vec::new();
         for root in roots {
@@ -251,7 +250,7 @@ impl Supervisor {
             .tasks
             .iter()
             .filter_map(|task| task.process.as_ref())
-            .map(pid_of)
+            .map(Process::leader)
             .collect();
         for root in roots {
             // With `hidepid`, `stat` fails for a process that is not dumpable. Keep the bare pids,
@@ -280,7 +279,7 @@ impl Supervisor {
         let started_here = LazyCell::new(|| {
             let processes = self.tasks.iter().filter_map(|task| task.process.as_ref());
             let tasks = processes
-                .flat_map(|process| [Some(pid_of(process)), process.guard_pid()])
+                .flat_map(|process| [Some(process.leader()), process.guard_pid()])
                 .flatten();
             tasks
                 .chain(self.fork_servers.pids())
@@ -300,11 +299,6 @@ impl Supervisor {
     }
 
     pub(crate) fn process(&mut self, task_index: u32) -> Option<&mut Process> {
-        self.tasks.get_mut(task_index)?.process.as_mut()
+        self.tasks.process_mut(task_index)
     }
-}
-
-/// The pid of a task's leader, which is also the id of its process group.
-fn pid_of(process: &Process) -> u32 {
-    process.pid.as_raw_nonzero().get().unsigned_abs()
 }

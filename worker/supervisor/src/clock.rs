@@ -22,3 +22,10 @@ fn micros(time: Timespec) -> i64 {
         .saturating_mul(1_000_000)
         .saturating_add(time.tv_nsec / 1_000)
 }
+
+pub fn timespec(span_us: u64) -> Timespec {
+    Timespec {
+        tv_sec: (span_us / 1_000_000) as i64,
+        tv_nsec: (span_us % 1_000_000 * 1_000) as i64,
+    }
+}

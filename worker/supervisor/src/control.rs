@@ -94,8 +94,8 @@ impl Supervisor {
             .map(Task::listed);
         self.outgoing.push(&Event::TaskList(tasks.collect()));
         self.outgoing.push_backlog();
-        for exited in self.unacknowledged.values() {
-            self.outgoing.push(&exited.event());
+        for end in self.unacknowledged.values() {
+            self.outgoing.push(end);
         }
         for fence in self.awaiting_turn.keys().copied() {
             self.outgoing.push(&Event::AwaitsTurn { fence });
@@ -109,16 +109,16 @@ impl Supervisor {
     }
 
     /// Reports the end of a task, and repeats it to every new daemon until one acknowledges it.
-    pub(crate) fn report_end(&mut self, end: TaskEnd) {
+    pub(crate) fn report_end(&mut self, fence: u64, end: Event<'static>) {
         let at_once = 0;
-        self.report_end_by(end, at_once);
+        self.report_end_by(fence, end, at_once);
     }
 
     /// Like `report_end`, but the event may wait until the time `flush_by` to be sent with others.
-    pub(crate) fn report_end_by(&mut self, end: TaskEnd, flush_by: u64) {
-        self.outgoing.push_lazily(&end.event(), flush_by);
+    pub(crate) fn report_end_by(&mut self, fence: u64, end: Event<'static>, flush_by: u64) {
+        self.outgoing.push_lazily(&end, flush_by);
         if self.on_close != OnClose::Kill {
-            self.unacknowledged.insert(end.fence(), end);
+            self.unacknowledged.insert(fence, end);
         }
     }
 
@@ -129,57 +129,14 @@ impl Supervisor {
             return;
         }
         for task_index in self.tasks.exclusive_indices() {
-            let Some(task) = self.tasks.get_mut(task_index) else {
-                continue;
-            };
-            let Some(process) = &mut task.process else {
+            let Some(process) = self.process(task_index) else {
                 continue;
             };
             process.stop(ExitCause::Deadline, now.saturating_add(EXCLUSIVE_GRACE_US));
             // Once the main process has exited, `clean_up` owns the timer.
             if process.leader_exit().is_none() {
-                let due = task.due();
-                self.tasks.set_timer(task_index, due);
+                self.tasks.update_timer(task_index);
             }
-        }
-    }
-}
-
-/// How a task ended; kept until it is acknowledged if the supervisor outlives its daemon.
-#[derive(Clone, Copy, Debug)]
-pub enum TaskEnd {
-    Exited(Exited),
-    Dequeued {
-        fence: u64,
-    },
-    SpawnFailed {
-        fence: u64,
-        stage: SpawnStage,
-        errno: i32,
-    },
-}
-
-impl TaskEnd {
-    fn fence(&self) -> u64 {
-        match self {
-            TaskEnd::Exited(exited) => exited.fence,
-            TaskEnd::Dequeued { fence } | TaskEnd::SpawnFailed { fence, .. } => *fence,
-        }
-    }
-
-    fn event(&self) -> Event<'static> {
-        match *self {
-            TaskEnd::Exited(exited) => Event::Exited(exited),
-            TaskEnd::Dequeued { fence } => Event::Dequeued { fence },
-            TaskEnd::SpawnFailed {
-                fence,
-                stage,
-                errno,
-            } => Event::SpawnFailed {
-                fence,
-                stage,
-                errno,
-            },
         }
     }
 }

@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use crate::limits::SATURATED_ROUNDS;
 use crate::spawn::Job;
 
+#[derive(Default)]
 pub struct CpuQueue {
     capacity_millis: u32,
     used_millis: u64,
@@ -18,16 +19,6 @@ pub struct CpuQueue {
 }
 
 impl CpuQueue {
-    pub fn new(capacity_millis: u32) -> Self {
-        CpuQueue {
-            capacity_millis,
-            used_millis: 0,
-            waiting: VecDeque::new(),
-            waiting_millis: 0,
-            are_residents_exiting: false,
-        }
-    }
-
     /// Sets the number of CPUs, which may differ between daemons.
     pub fn resize(&mut self, capacity_millis: u32) {
         self.capacity_millis = capacity_millis;
@@ -126,7 +117,8 @@ mod tests {
     fn queue_with(requests: &[u32]) -> CpuQueue {
         let mut environments = Environments::default();
         environments.define(1, None, PackedView::default());
-        let mut cpu_queue = CpuQueue::new(2_000);
+        let mut cpu_queue = CpuQueue::default();
+        cpu_queue.resize(2_000);
         for (task_index, cpu_millis) in requests.iter().enumerate() {
             let environment = Arc::clone(environments.get(1).unwrap());
             let packed = PackedStrings::new;
@@ -134,8 +126,8 @@ mod tests {
                 task_index: task_index as u32,
                 cpu_millis: *cpu_millis,
                 exit_wait_us: 0,
-                guarded: None,
-                token: 0,
+                fence: 0,
+                guard_mark: None,
                 environment,
                 additions: packed(),
                 directory: packed(),
@@ -144,7 +136,7 @@ mod tests {
                 limits: Default::default(),
                 resident: None,
                 awaits_released: false,
-                cgroup: None,
+                cgroup_parents: None,
                 lock: None,
             });
         }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io::{self, Write as _};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::sync::Arc;
 
 use rustix::event::epoll::{self, EventData, EventFlags};
@@ -15,7 +15,6 @@ use rustix::event::{EventfdFlags, Timespec};
 use rustix::io::Errno;
 
 use crate::cgroup::CgroupParents;
-use crate::control::TaskEnd;
 use crate::environment::Environments;
 use crate::fork_servers::ForkServers;
 use crate::limit_enforcement::Watchdog;
@@ -57,6 +56,11 @@ pub fn token(task_index: u32, task_fd: TaskFd) -> u64 {
     u64::from(task_index) << TASK_FD_BITS | task_fd as u64
 }
 
+/// Makes epoll report the events of a file with this token.
+pub fn watch(epoll: &OwnedFd, file: impl AsFd, token: u64, flags: EventFlags) -> Result<(), Errno> {
+    epoll::add(epoll, file, EventData::new_u64(token), flags)
+}
+
 /// The inverse of [`token`].
 fn split_token(token: u64) -> (u32, TaskFd) {
     let task_fd = match token % (1 << TASK_FD_BITS) {
@@ -91,7 +95,7 @@ pub struct Supervisor {
     /// When everything is killed unless another daemon has connected.
     pub(crate) reconnect_deadline: Option<u64>,
     /// Ends of tasks that no daemon has acknowledged, by fence.
-    pub(crate) unacknowledged: BTreeMap<u64, TaskEnd>,
+    pub(crate) unacknowledged: BTreeMap<u64, Event<'static>>,
     pub(crate) frames: FrameReader,
     /// Whether the hello of this connection was read.
     pub(crate) hello_received: bool,
@@ -164,26 +168,11 @@ impl Supervisor {
         let waker = rustix::event::eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?;
         let waker = Arc::new(waker);
         rustix::io::ioctl_fionbio(&control, true)?;
-        epoll::add(
-            &*epoll,
-            &control,
-            EventData::new_u64(CONTROL),
-            CONTROL_READ_FLAGS,
-        )?;
-        epoll::add(
-            &*epoll,
-            &*waker,
-            EventData::new_u64(WAKER),
-            EventFlags::IN | EventFlags::ET,
-        )?;
+        watch(&epoll, &control, CONTROL, CONTROL_READ_FLAGS)?;
+        watch(&epoll, &*waker, WAKER, EventFlags::IN | EventFlags::ET)?;
         if let Some(listener) = &listener {
             rustix::io::ioctl_fionbio(listener, true)?;
-            epoll::add(
-                &*epoll,
-                listener,
-                EventData::new_u64(LISTENER),
-                EventFlags::IN,
-            )?;
+            watch(&epoll, listener, LISTENER, EventFlags::IN)?;
         }
 
         Ok(Supervisor {
@@ -369,10 +358,7 @@ impl Supervisor {
         ];
         let next = wakeups.into_iter().flatten().min()?;
         let wait = next.saturating_sub(now).min(POLL_TIMEOUT_MAX_US);
-        Some(Timespec {
-            tv_sec: (wait / 1_000_000) as i64,
-            tv_nsec: (wait % 1_000_000 * 1_000) as i64,
-        })
+        Some(clock::timespec(wait))
     }
 
     fn handle_event(&mut self, event: epoll::Event, now: u64) {
@@ -419,8 +405,7 @@ impl Supervisor {
 
     /// Watches a new control socket; false if epoll refuses.
     pub(crate) fn watch_control(&mut self, control: &OwnedFd) -> bool {
-        let data = EventData::new_u64(CONTROL);
-        if epoll::add(&*self.polling.epoll, control, data, CONTROL_READ_FLAGS).is_err() {
+        if watch(&self.polling.epoll, control, CONTROL, CONTROL_READ_FLAGS).is_err() {
             return false;
         }
         self.polling.awaits_writable = false;
@@ -482,10 +467,9 @@ impl Supervisor {
         let Some(task) = self.tasks.get_mut(task_index) else {
             return;
         };
-        let due = task.due();
         let stop_request = task.stop_request.take();
         let is_waiting = task.wait.is_some();
-        self.tasks.set_timer(task_index, due);
+        self.tasks.update_timer(task_index);
         self.watch_pipes(task_index);
         if is_waiting {
             self.apply_wait(task_index, now);
@@ -507,11 +491,12 @@ impl Supervisor {
         let fence = task.fence;
         let SpawnError { stage, errno } = failure;
         self.tasks.remove(task_index);
-        self.report_end(TaskEnd::SpawnFailed {
+        let failed = Event::SpawnFailed {
             fence,
             stage,
             errno,
-        });
+        };
+        self.report_end(fence, failed);
     }
 
     /// When an exit that is reported now must be sent.
@@ -524,11 +509,7 @@ impl Supervisor {
     }
 
     pub(crate) fn watch_pipes(&mut self, task_index: u32) {
-        let Some(process) = self
-            .tasks
-            .get_mut(task_index)
-            .and_then(|task| task.process.as_mut())
-        else {
+        let Some(process) = self.tasks.process_mut(task_index) else {
             return;
         };
 
@@ -536,29 +517,18 @@ impl Supervisor {
             return;
         }
         process.watched = true;
+        let epoll = &self.polling.epoll;
 
         for (pipe, task_fd) in process.pipes.iter().zip([TaskFd::Stdout, TaskFd::Stderr]) {
             let Some(file) = pipe.file() else { continue };
-            let data = EventData::new_u64(token(task_index, task_fd));
+            let token = token(task_index, task_fd);
             // Fails only without memory; then the pipe is read when its task ends.
-            let _ = epoll::add(
-                &*self.polling.epoll,
-                file,
-                data,
-                EventFlags::IN | EventFlags::ET,
-            );
+            let _ = watch(epoll, file, token, EventFlags::IN | EventFlags::ET);
         }
 
         if let Some(resident) = &mut process.resident {
-            let data = EventData::new_u64(token(task_index, TaskFd::Socket));
-            if epoll::add(
-                &*self.polling.epoll,
-                resident.socket(),
-                data,
-                EventFlags::IN,
-            )
-            .is_err()
-            {
+            let token = token(task_index, TaskFd::Socket);
+            if watch(epoll, resident.socket(), token, EventFlags::IN).is_err() {
                 // Nothing would wake the loop for the result of the task. So the process is told to
                 // exit after the task, and the result is read then.
                 resident.dismiss();
@@ -610,17 +580,9 @@ impl Supervisor {
             let Some(pipe) = self.polling.readable.pop_front() else {
                 return;
             };
-            let ReadablePipe {
-                task_index,
-                fence,
-                stream,
-            } = pipe;
-
-            if self
-                .tasks
-                .get_mut(task_index)
-                .is_none_or(|task| task.fence != fence)
-            {
+            let (task_index, stream) = (pipe.task_index, pipe.stream);
+            let task = self.tasks.get(task_index);
+            if task.is_none_or(|task| task.fence != pipe.fence) {
                 continue;
             }
 
@@ -633,11 +595,7 @@ impl Supervisor {
     }
 
     pub(crate) fn unqueue_pipe(&mut self, task_index: u32, stream: Stream) {
-        if let Some(process) = self
-            .tasks
-            .get_mut(task_index)
-            .and_then(|task| task.process.as_mut())
-        {
+        if let Some(process) = self.tasks.process_mut(task_index) {
             process.pipes[stream as usize].queued = false;
         }
     }
@@ -684,8 +642,7 @@ impl Supervisor {
             if task.on_timer(now) {
                 self.stack_reader.request(task.fence, Purpose::Timeout);
             }
-            let due = task.due();
-            self.tasks.set_timer(task_index, due);
+            self.tasks.update_timer(task_index);
             self.clean_up(task_index, now);
         }
     }

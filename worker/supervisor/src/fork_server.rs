@@ -28,6 +28,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
 use crate::cgroup::Cgroup;
 use crate::environment::Environment;
 use crate::limits::FORK_SERVER_TIMEOUT_US;
+use crate::procfs::raw_pid;
 use crate::protocol::{ProcessExit, Usage};
 use crate::spawn::Job;
 use crate::sync::lock;
@@ -220,14 +221,8 @@ impl ForkServer {
     }
 
     pub fn has_exited(&self) -> bool {
-        let no_wait = Timespec {
-            tv_sec: 0,
-            tv_nsec: 0,
-        };
-        poll(
-            &mut [PollFd::new(&self.pidfd, PollFlags::IN)],
-            Some(&no_wait),
-        ) != Ok(0)
+        let mut exit = [PollFd::new(&self.pidfd, PollFlags::IN)];
+        poll(&mut exit, Some(&Timespec::default())) != Ok(0)
     }
 
     /// The exit status of a fork. The server reaps it after sending that, and then knows its usage.
@@ -292,10 +287,6 @@ impl Drop for Fork {
 pub fn reap(pidfd: &OwnedFd, fork: Option<&Fork>) -> Option<sys::Reaped> {
     fork.and_then(|fork| fork.wait().ok())
         .or_else(|| sys::reap(pidfd))
-}
-
-fn raw_pid(pid: Pid) -> u32 {
-    pid.as_raw_nonzero().get().unsigned_abs()
 }
 
 pub fn socket_pair() -> Result<(OwnedFd, OwnedFd), Errno> {

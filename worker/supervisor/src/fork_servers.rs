@@ -483,8 +483,8 @@ mod tests {
                 task_index: 0,
                 cpu_millis: 0,
                 exit_wait_us: 0,
-                guarded: None,
-                token: 0,
+                fence: 0,
+                guard_mark: None,
                 environment: Arc::default(),
                 additions: PackedStrings::new(),
                 directory: packed(&["/"]),
@@ -493,7 +493,7 @@ mod tests {
                 limits: spawn.limits,
                 resident: None,
                 awaits_released: false,
-                cgroup: None,
+                cgroup_parents: None,
                 lock: None,
             };
             let pending = PendingJob {

@@ -76,7 +76,7 @@ impl Guard {
     }
 
     pub fn pid(&self) -> u32 {
-        self.pid.as_raw_nonzero().get().unsigned_abs()
+        procfs::raw_pid(self.pid)
     }
 
     /// Ends the guard. It is killed before its pipe closes, so that it kills nothing.

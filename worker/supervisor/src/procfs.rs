@@ -295,6 +295,10 @@ pub fn kill(pid: u32) {
     }
 }
 
+pub fn raw_pid(pid: Pid) -> u32 {
+    pid.as_raw_nonzero().get().unsigned_abs()
+}
+
 pub fn to_pid(pid: u32) -> Option<Pid> {
     i32::try_from(pid).ok().and_then(Pid::from_raw)
 }

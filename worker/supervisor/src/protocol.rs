@@ -472,16 +472,12 @@ pub enum MalformedFrame {
         found: u8,
     },
     /// An unknown message, or one with missing, surplus or invalid fields.
-    Invalid {
-        reason: String,
-    },
+    Invalid(String),
 }
 
 impl MalformedFrame {
     fn invalid(reason: impl std::fmt::Display) -> Self {
-        MalformedFrame::Invalid {
-            reason: reason.to_string(),
-        }
+        MalformedFrame::Invalid(reason.to_string())
     }
 }
 
@@ -495,7 +491,7 @@ impl std::fmt::Display for MalformedFrame {
                     "protocol version {found}, expected {VERSION_MIN} to {VERSION}"
                 )
             }
-            MalformedFrame::Invalid { reason } => write!(f, "an invalid message: {reason}"),
+            MalformedFrame::Invalid(reason) => write!(f, "an invalid message: {reason}"),
         }
     }
 }

@@ -8,7 +8,6 @@ use std::sync::Arc;
 use rustix::io::Errno;
 
 use crate::cgroup::CgroupParents;
-use crate::control::TaskEnd;
 use crate::environment::Environment;
 use crate::event_loop::{Supervisor, TaskFd, token};
 use crate::fork_servers::ForkKey;
@@ -19,7 +18,7 @@ use crate::pacing::Pace;
 use crate::packed::PackedView;
 use crate::protocol::{Event, ExitCause, FrameReader, OnClose, Request, ResidentKind, Spawn};
 use crate::resident_processes::ResidentJob;
-use crate::spawn::{CgroupJob, GuardJob, Job, SpawnError};
+use crate::spawn::{Job, SpawnError};
 use crate::spawners::PendingJob;
 use crate::stacks::Purpose;
 use crate::task::{StopRequest, Task};
@@ -129,7 +128,16 @@ impl Supervisor {
                 changes,
                 argv,
                 run,
-            } => self.set_fork_key(fence, environment, changes, argv, run),
+            } => {
+                if let Some(environment) = self.environments.get(environment).cloned() {
+                    self.settings_for(fence).fork_key = Some(ForkKey {
+                        environment,
+                        changes: changes.to_packed(),
+                        argv: argv.to_packed(),
+                        run,
+                    });
+                }
+            }
             Request::ReleaseForkServers { run } => {
                 self.fork_servers.release(|key| key.run == Some(run));
             }
@@ -223,26 +231,6 @@ impl Supervisor {
         Ok(())
     }
 
-    fn set_fork_key(
-        &mut self,
-        fence: u64,
-        environment: u32,
-        changes: PackedView<'_>,
-        argv: PackedView<'_>,
-        run: Option<u64>,
-    ) {
-        let Some(environment) = self.environments.get(environment) else {
-            return;
-        };
-        let key = ForkKey {
-            environment: Arc::clone(environment),
-            changes: changes.to_packed(),
-            argv: argv.to_packed(),
-            run,
-        };
-        self.settings_for(fence).fork_key = Some(key);
-    }
-
     /// Drops a task if it is still queued.
     fn recall_task(&mut self, fence: u64) {
         if let Some(task_index) = self.tasks.index_of(fence)
@@ -254,7 +242,9 @@ impl Supervisor {
 
     fn begin_shutdown(&mut self, grace_us: u64, now: u64) {
         self.shutting_down = true;
-        self.drop_queued();
+        for task_index in self.spawners.dequeue_all() {
+            self.report_dequeued(task_index);
+        }
         for task_index in self.tasks.indices() {
             self.request_stop(task_index, StopRequest::Shutdown { grace_us }, now);
         }
@@ -280,15 +270,13 @@ impl Supervisor {
         let mut task = Task::new(spawn, masks, process_set);
         task.container = container;
         let task_index = self.tasks.insert(task);
+        let has_limit = spawn.limits.memory.is_some() || spawn.limits.processes.is_some();
         let job = Job {
             task_index,
             cpu_millis: spawn.cpu_millis,
             exit_wait_us: exit_wait_us(spawn, process_set),
-            guarded: spawn.exclusive.then(|| GuardJob {
-                mark: self.environments.mark().to_vec(),
-                fence,
-            }),
-            token: token(task_index, TaskFd::Process),
+            fence,
+            guard_mark: spawn.exclusive.then(|| self.environments.mark().to_vec()),
             environment,
             additions: spawn.additions.to_packed(),
             directory: spawn.directory.to_packed(),
@@ -297,7 +285,7 @@ impl Supervisor {
             limits: spawn.limits,
             resident,
             awaits_released,
-            cgroup: self.cgroup_job(spawn),
+            cgroup_parents: self.cgroups.as_ref().filter(|_| has_limit).cloned(),
             // `push_when_locked` sets this once the lock is held.
             lock: None,
         };
@@ -363,33 +351,16 @@ impl Supervisor {
     /// tells the daemon and returns None.
     fn admit_or_reject(&mut self, spawn: &Spawn<'_>) -> Option<Arc<Environment>> {
         let fence = spawn.fence;
-        let environment = match self.environments.get(spawn.environment) {
-            Some(environment) if !self.shutting_down => Arc::clone(environment),
-            _ => {
-                self.outgoing.push(&Event::Rejected {
-                    fence,
-                    started: false,
-                });
-                return None;
+        let environment = self.environments.get(spawn.environment);
+        let started = match environment.filter(|_| !self.shutting_down) {
+            Some(environment) if self.started_fences.insert(fence) => {
+                return Some(environment.clone());
             }
+            Some(_) => true,
+            None => false,
         };
-        if !self.started_fences.insert(fence) {
-            self.outgoing.push(&Event::Rejected {
-                fence,
-                started: true,
-            });
-            return None;
-        }
-        Some(environment)
-    }
-
-    fn cgroup_job(&self, spawn: &Spawn<'_>) -> Option<CgroupJob> {
-        let parents = self.cgroups.as_ref()?;
-        let has_limit = spawn.limits.memory.is_some() || spawn.limits.processes.is_some();
-        has_limit.then(|| CgroupJob {
-            parents: Arc::clone(parents),
-            fence: spawn.fence,
-        })
+        self.outgoing.push(&Event::Rejected { fence, started });
+        None
     }
 
     /// Does nothing if the task has ended, since the daemon then gets its exit anyway.
@@ -401,24 +372,16 @@ impl Supervisor {
 
     fn move_kill(&mut self, fence: u64, kill_at: u64) {
         if let Some(task_index) = self.tasks.index_of(fence)
-            && let Some(task) = self.tasks.get_mut(task_index)
-            && let Some(process) = &mut task.process
+            && let Some(process) = self.process(task_index)
             && process.move_kill(kill_at)
         {
-            let due = task.due();
-            self.tasks.set_timer(task_index, due);
-        }
-    }
-
-    fn drop_queued(&mut self) {
-        for task_index in self.spawners.dequeue_all() {
-            self.report_dequeued(task_index);
+            self.tasks.update_timer(task_index);
         }
     }
 
     pub(crate) fn report_dequeued(&mut self, task_index: u32) {
         if let Some(task) = self.tasks.remove(task_index) {
-            self.report_end(TaskEnd::Dequeued { fence: task.fence });
+            self.report_end(task.fence, Event::Dequeued { fence: task.fence });
         }
     }
 
@@ -459,8 +422,7 @@ impl Supervisor {
 
         // Once the main process has exited, `clean_up` owns the timer.
         if process.leader_exit().is_none() {
-            let due = task.due();
-            self.tasks.set_timer(task_index, due);
+            self.tasks.update_timer(task_index);
         }
     }
 }

@@ -21,7 +21,6 @@ use rustix::event::epoll::EventFlags;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
-use crate::control::TaskEnd;
 use crate::environment::{Environment, RESIDENT_VARIABLE};
 use crate::event_loop::{Supervisor, TaskFd, token};
 use crate::fork_server::socket_pair;
@@ -240,12 +239,7 @@ impl Supervisor {
                 self.spawners.start_process(job);
                 continue;
             };
-            let Some(task) = self.tasks.get_mut(task_index) else {
-                continue;
-            };
-
-            let due = task.due();
-            if let Some(process) = &mut task.process {
+            if let Some(process) = self.tasks.process_mut(task_index) {
                 process.lock.clone_from(&job.lock);
                 let started = Event::Started(process.started(resident.fence));
                 self.outgoing.push_lazily(&started, now + LAZY_FLUSH_US);
@@ -254,7 +248,7 @@ impl Supervisor {
                     resident.later_job = Some(job);
                 }
             }
-            self.tasks.set_timer(task_index, due);
+            self.tasks.update_timer(task_index);
             self.send_to_resident(task_index);
         }
     }
@@ -264,7 +258,6 @@ impl Supervisor {
         task.cpu_millis = job.cpu_millis;
         self.spawners.take_back(job.cpu_millis);
         job.task_index = self.tasks.insert(task);
-        job.token = token(job.task_index, TaskFd::Process);
         self.spawners.start_process(job);
     }
 
@@ -319,13 +312,9 @@ impl Supervisor {
             resident.is_some_and(|resident| resident.kind == ResidentKind::ShortCalls);
         let must_kill_survivors = is_short_call && !self.survivors(task_index).is_empty();
 
-        let Some(task) = self.tasks.get_mut(task_index) else {
+        let Some(process) = self.process(task_index) else {
             return;
         };
-        let Some(process) = &mut task.process else {
-            return;
-        };
-
         // The cgroup outlives the task, so a breach that is not handled now would fail the next one.
         if let Some(cause) = process.cgroup_breach() {
             process.kill_above_limit(cause);
@@ -333,7 +322,7 @@ impl Supervisor {
         // A signal has gone to the whole process group, including any helper processes.
         let was_signalled = process.cause() != ExitCause::Natural;
         if was_signalled || must_kill_survivors {
-            if let Some(resident) = task.resident_mut() {
+            if let Some(resident) = &mut process.resident {
                 resident.announced_exit = Some(AnnouncedExit::WithTask);
                 resident.dismiss();
             }
@@ -368,7 +357,7 @@ impl Supervisor {
             .output
             .finish(|event| self.outgoing.push_lazily(event, flush_by));
         let exited = process.exited(fence, ProcessExit::Code(code), now);
-        self.report_end_by(TaskEnd::Exited(exited), flush_by);
+        self.report_end_by(fence, Event::Exited(exited), flush_by);
 
         // If the set was released, queued tasks may have to wait for this process to exit. The
         // queue must know that before it gets the CPUs, or it would start them.
@@ -421,8 +410,7 @@ impl Supervisor {
             return;
         };
         if task.dismiss(now + RESIDENT_EXIT_GRACE_US) {
-            let due = task.due();
-            self.tasks.set_timer(task_index, due);
+            self.tasks.update_timer(task_index);
         }
     }
 }

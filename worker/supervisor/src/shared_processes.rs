@@ -395,6 +395,11 @@ impl Supervisor {
             .as_mut()
     }
 
+    /// The index of the shared process in which an item runs.
+    pub(crate) fn process_index(&mut self, task_index: u32) -> Option<u32> {
+        Some(self.shared_process(task_index)?.task_index)
+    }
+
     fn item(&mut self, task_index: u32) -> Option<&mut Item> {
         self.tasks.get_mut(task_index)?.item.as_deref_mut()
     }

@@ -51,7 +51,7 @@ pub fn kill_everything(supervisor: &mut Supervisor) {
     supervisor.fork_servers.stop_all();
     loop {
         supervisor.collect_spawned(clock::boot_us());
-        let has_children = reap_ended_children() == Children::SomeRunning;
+        let has_children = reap_ended_children();
         let is_done = !has_children && !supervisor.spawners.is_busy();
         // Checked first, so that a shutdown with nothing left costs no search of /proc.
         if is_done || clock::boot_us() >= give_up_at {
@@ -64,18 +64,13 @@ pub fn kill_everything(supervisor: &mut Supervisor) {
     }
 }
 
-#[derive(PartialEq, Eq)]
-enum Children {
-    SomeRunning,
-    AllGone,
-}
-
-fn reap_ended_children() -> Children {
+/// Returns whether any child is still running.
+fn reap_ended_children() -> bool {
     loop {
         match rustix::process::wait(WaitOptions::NOHANG) {
             Ok(Some(_)) => {}
-            Ok(None) => return Children::SomeRunning,
-            Err(_) => return Children::AllGone,
+            Ok(None) => return true,
+            Err(_) => return false,
         }
     }
 }

@@ -20,7 +20,7 @@ use rustix::process::{Pid, PidfdFlags, Signal, WaitOptions};
 
 use crate::cgroup::{Cgroup, CgroupParents};
 use crate::environment::{COLD_START_VARIABLE, Environment};
-use crate::event_loop::FORK_SERVER;
+use crate::event_loop::{FORK_SERVER, watch};
 use crate::file_limit::FileLimit;
 use crate::fork_server::{self, Fork, ForkServer, Forks};
 use crate::guard::Guard;
@@ -35,13 +35,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// One process to start.
 pub struct Job {
     pub(crate) task_index: u32,
+    pub(crate) fence: u64,
     pub(crate) cpu_millis: u32,
     /// How long a spawn thread waits for its exit.
     pub(crate) exit_wait_us: u64,
-    /// Set for an exclusive task.
-    pub(crate) guarded: Option<GuardJob>,
-    /// The epoll token that reports its exit.
-    pub(crate) token: u64,
+    /// Set for an exclusive task: the mark by which its guard recognises its processes.
+    pub(crate) guard_mark: Option<Vec<u8>>,
     pub(crate) environment: Arc<Environment>,
     /// The task's own changes to `environment`.
     pub(crate) additions: PackedStrings,
@@ -54,7 +53,8 @@ pub struct Job {
     pub(crate) resident: Option<ResidentJob>,
     /// Whether it waits until the idle processes of released process sets are gone.
     pub(crate) awaits_released: bool,
-    pub(crate) cgroup: Option<CgroupJob>,
+    /// Set if the task gets a cgroup.
+    pub(crate) cgroup_parents: Option<Arc<CgroupParents>>,
     /// The lock that the task holds.
     pub(crate) lock: Option<Arc<OwnedFd>>,
 }
@@ -83,18 +83,6 @@ pub struct ServerLaunch {
     /// The working directory, as a list of one.
     pub(crate) directory: PackedStrings,
     pub(crate) forks: Forks,
-}
-
-/// The guard to start for a task, with the values by which it recognises the task's processes.
-pub struct GuardJob {
-    pub(crate) mark: Vec<u8>,
-    pub(crate) fence: u64,
-}
-
-/// The cgroup to create for a task.
-pub struct CgroupJob {
-    pub(crate) parents: Arc<CgroupParents>,
-    pub(crate) fence: u64,
 }
 
 /// A process that has started.
@@ -134,14 +122,10 @@ pub struct SpawnContext {
 impl SpawnContext {
     pub fn new(epoll: Arc<OwnedFd>) -> io::Result<Self> {
         let null = rustix::fs::open("/dev/null", OFlags::RDWR | OFlags::CLOEXEC, Mode::empty())?;
-        let Some(attributes) = sys::Attributes::new() else {
-            return Err(io::ErrorKind::OutOfMemory.into());
-        };
-        let file_limit = FileLimit::current();
         Ok(SpawnContext {
             null,
-            attributes,
-            file_limit,
+            attributes: sys::Attributes::new().ok_or(io::ErrorKind::OutOfMemory)?,
+            file_limit: FileLimit::current(),
             epoll,
         })
     }
@@ -168,9 +152,9 @@ impl SpawnContext {
         // If the cgroup cannot be created, as while systemd restarts the daemon, the watchdog alone
         // enforces the limits.
         let cgroup = job
-            .cgroup
+            .cgroup_parents
             .as_ref()
-            .and_then(|cgroup| Cgroup::create(&cgroup.parents, cgroup.fence, job.limits).ok());
+            .and_then(|parents| Cgroup::create(parents, job.fence, job.limits).ok());
 
         // Try to fork from a warm interpreter, and fall back to executing the program.
         let wall_us = clock::wall_us();
@@ -235,7 +219,7 @@ impl SpawnContext {
     fn configure_process(&self, job: &Job, pid: Pid, guard: Option<&Guard>) {
         self.file_limit.restore_for(pid);
 
-        let raw_pid = pid.as_raw_nonzero().get().unsigned_abs();
+        let raw_pid = procfs::raw_pid(pid);
         if let Some(guard) = guard {
             guard.watch(raw_pid);
         }
@@ -246,10 +230,10 @@ impl SpawnContext {
 
     /// Starts the guard first, so that the task is never without one.
     fn start_guard(&self, job: &Job) -> Result<Option<Guard>, SpawnError> {
-        let Some(GuardJob { mark, fence }) = &job.guarded else {
+        let Some(mark) = &job.guard_mark else {
             return Ok(None);
         };
-        let guard = Guard::start(&self.attributes, mark, *fence, self.null.as_fd());
+        let guard = Guard::start(&self.attributes, mark, job.fence, self.null.as_fd());
         guard.map(Some).map_err(|errno| SpawnError {
             stage: SpawnStage::Guard,
             errno,
@@ -274,9 +258,8 @@ impl SpawnContext {
 
         let server = ForkServer::new(pid, control, &launch.environment, launch.forks).ok()?;
         for descriptor in server.descriptors() {
-            let data = EventData::new_u64(FORK_SERVER);
             let once = EventFlags::IN | EventFlags::ONESHOT;
-            epoll::add(&*self.epoll, descriptor, data, once).ok()?;
+            watch(&self.epoll, descriptor, FORK_SERVER, once).ok()?;
         }
         Some(server)
     }
@@ -288,9 +271,7 @@ impl SpawnContext {
         files: &[BorrowedFd<'_>],
         cgroup: Option<&Cgroup>,
     ) -> Result<Pid, i32> {
-        let Some(argv0) = job.argv.view().iter().next() else {
-            return Err(libc::ENOENT);
-        };
+        let argv0 = job.argv.view().iter().next().ok_or(libc::ENOENT)?;
         let mut environment = job.process_environment();
         if job.server.is_some() {
             let reason = b"its fork server has ended, as it does when installed packages change";

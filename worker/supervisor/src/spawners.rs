@@ -19,6 +19,7 @@ use rustix::io::Errno;
 
 use crate::clock;
 use crate::cpu_queue::CpuQueue;
+use crate::event_loop::{TaskFd, token, watch};
 use crate::fork_server::{ForkServer, reap};
 use crate::limits::{EXCLUSIVE_MARGIN_US, EXTRA_SPAWN_THREADS, READ_BYTES};
 use crate::locks::Lock;
@@ -74,6 +75,7 @@ struct Shared {
     pacer: Pacer,
 }
 
+#[derive(Default)]
 struct Queue {
     cpu_queue: CpuQueue,
     /// Jobs that have their CPUs, and need a new resident process.
@@ -127,18 +129,8 @@ impl Queue {
 
 impl Spawners {
     pub fn start(epoll: Arc<OwnedFd>, waker: Arc<OwnedFd>) -> io::Result<Self> {
-        let queue = Queue {
-            cpu_queue: CpuQueue::new(0),
-            new_residents: VecDeque::new(),
-            idle_threads: 0,
-            in_flight: 0,
-            finished: Vec::new(),
-            lock_waiters: Vec::new(),
-            last_waiter_id: 0,
-            deadline: None,
-        };
         let shared = Arc::new(Shared {
-            queue: Mutex::new(queue),
+            queue: Mutex::default(),
             ready: Condvar::new(),
             context: SpawnContext::new(epoll.clone())?,
             epoll,
@@ -417,7 +409,7 @@ impl Shared {
 
     fn execute(&self, job: &Job, exit_wait_us: u64, scratch: &mut Vec<u8>) -> JobOutcome {
         // Checked last, since waiting for CPUs may have used up the time.
-        if job.guarded.is_some() && !may_start_exclusive(lock(&self.queue).deadline) {
+        if job.guard_mark.is_some() && !may_start_exclusive(lock(&self.queue).deadline) {
             return JobOutcome::DeadlineTooClose;
         }
         let spawned = match self.context.spawn(job) {
@@ -467,7 +459,7 @@ impl Shared {
     /// exit of a process before its start.
     fn publish_outcome(&self, queue: &mut Queue, job: &Job, outcome: JobOutcome) {
         let outcome = match outcome {
-            JobOutcome::Running(spawned) => self.watch_exit(spawned, job.token),
+            JobOutcome::Running(spawned) => self.watch_exit(spawned, job.task_index),
             other => other,
         };
         let is_running = matches!(outcome, JobOutcome::Running(_));
@@ -488,10 +480,10 @@ impl Shared {
         }
     }
 
-    fn watch_exit(&self, spawned: Spawned, token: u64) -> JobOutcome {
-        let data = epoll::EventData::new_u64(token);
+    fn watch_exit(&self, spawned: Spawned, task_index: u32) -> JobOutcome {
+        let token = token(task_index, TaskFd::Process);
         let once = epoll::EventFlags::IN | epoll::EventFlags::ONESHOT;
-        match epoll::add(&*self.epoll, &spawned.pidfd, data, once) {
+        match watch(&self.epoll, &spawned.pidfd, token, once) {
             Ok(()) => JobOutcome::Running(spawned),
             Err(errno) => JobOutcome::SpawnFailed(abort_spawn(
                 spawned.pid,
@@ -511,11 +503,7 @@ fn may_start_exclusive(deadline: Option<u64>) -> bool {
 pub fn exits_within(pidfd: &OwnedFd, wait_us: u64) -> bool {
     let until = clock::boot_us() + wait_us;
     loop {
-        let remaining = until.saturating_sub(clock::boot_us());
-        let remaining = Timespec {
-            tv_sec: (remaining / 1_000_000) as i64,
-            tv_nsec: (remaining % 1_000_000 * 1_000) as i64,
-        };
+        let remaining = clock::timespec(until.saturating_sub(clock::boot_us()));
         match poll(&mut [PollFd::new(pidfd, PollFlags::IN)], Some(&remaining)) {
             Err(Errno::INTR) => {}
             ready => return ready.is_ok_and(|ready| ready > 0),

@@ -142,8 +142,7 @@ impl Supervisor {
     /// None unless the task is running.
     fn stack_job(&mut self, fence: u64, purpose: Purpose) -> Option<Job> {
         let task_index = self.tasks.index_of(fence)?;
-        let shared = self.shared_process(task_index);
-        let process_index = shared.map_or(task_index, |shared| shared.task_index);
+        let process_index = self.process_index(task_index).unwrap_or(task_index);
         let task = self.tasks.get(task_index)?;
         let output = match &task.item {
             Some(item) => &item.output,

@@ -32,6 +32,7 @@ use crate::limits::{LINGER_US, TIMEOUT_STACKS_WAIT_US};
 use crate::live_usage::Gauge;
 use crate::masks::Masks;
 use crate::output::{Pipe, TaskOutput};
+use crate::procfs::raw_pid;
 use crate::protocol::{
     ExitCause, Exited, Limits, ListedTask, ProcessExit, ResidentKind, Spawn, Started, Wait,
 };
@@ -199,19 +200,16 @@ impl Task {
 
     /// How a new daemon learns of the task.
     pub fn listed(&self) -> ListedTask {
-        let mut listed = ListedTask {
-            fence: self.fence,
-            started: None,
-            cause: ExitCause::Natural,
+        let (started, cause) = match (&self.item, &self.process) {
+            (Some(item), _) => (Some(item.started), item.cause),
+            (None, Some(process)) => (Some(process.started(self.fence)), process.cause),
+            (None, None) => (None, ExitCause::Natural),
         };
-        if let Some(item) = &self.item {
-            listed.started = Some(item.started);
-            listed.cause = item.cause;
-        } else if let Some(process) = &self.process {
-            listed.started = Some(process.started(self.fence));
-            listed.cause = process.cause;
+        ListedTask {
+            fence: self.fence,
+            started,
+            cause,
         }
-        listed
     }
 
     /// Starts the task in the process of an idle one. It keeps its masks, since it may yet need
@@ -467,15 +465,19 @@ impl Process {
         self.cause
     }
 
+    /// The pid of the main process, which is also the id of its process group.
+    pub fn leader(&self) -> u32 {
+        raw_pid(self.pid)
+    }
+
     pub fn guard_pid(&self) -> Option<u32> {
         self.guard.as_ref().map(Guard::pid)
     }
 
     pub fn started(&self, fence: u64) -> Started {
-        let pid = self.pid.as_raw_nonzero().get().unsigned_abs();
         Started {
             fence,
-            pid,
+            pid: self.leader(),
             wall_us: self.started_wall_us,
             boot_us: self.started_at,
         }

@@ -38,7 +38,7 @@ impl TaskProcesses {
     pub fn of(task: &Task) -> Option<TaskProcesses> {
         let process = task.process.as_ref()?;
         process.leader_exit().is_none().then(|| TaskProcesses {
-            leader: process.pid.as_raw_nonzero().get().unsigned_abs(),
+            leader: process.leader(),
             marked_fence: Some(task.marked_fence()),
             container: task.container.clone(),
         })

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use crate::task::Task;
+use crate::task::{Process, Task};
 
 #[derive(Default)]
 pub struct TaskTable {
@@ -102,6 +102,10 @@ impl TaskTable {
 
     pub fn get_mut(&mut self, index: u32) -> Option<&mut Task> {
         self.entries.get_mut(index as usize)?.as_mut()
+    }
+
+    pub fn process_mut(&mut self, index: u32) -> Option<&mut Process> {
+        self.get_mut(index)?.process.as_mut()
     }
 
     pub fn index_of(&self, fence: u64) -> Option<u32> {

@@ -47,7 +47,6 @@ impl Supervisor {
             self.spawners.take_back(cpu_millis);
         }
 
-        let due = task.due();
-        self.tasks.set_timer(task_index, due);
+        self.tasks.update_timer(task_index);
     }
 }

@@ -6,24 +6,16 @@ use super::encoding::encode_into;
 use super::frames::{append_frame, bodies};
 use super::{Event, Request, VERSION};
 
-/// The memory that a cleared batch keeps for reuse. What a burst needed beyond it is returned.
-const REQUEST_CAPACITY_KEPT: usize = 1 << 20;
-const EVENT_CAPACITY_KEPT: usize = 256 << 10;
-
-/// Encoded requests that are sent together.
+/// Encoded messages that are sent together. Once it is cleared, the batch keeps `CAPACITY_KEPT`
+/// bytes of memory for reuse. What a burst needed beyond that is returned.
 #[derive(Debug, Default)]
-pub struct RequestBatch(Vec<u8>);
+pub struct Batch<const CAPACITY_KEPT: usize>(Vec<u8>);
 
-/// Encoded events that are sent together.
-#[derive(Debug, Default)]
-pub struct EventBatch(Vec<u8>);
+pub type RequestBatch = Batch<{ 1 << 20 }>;
+pub type EventBatch = Batch<{ 256 << 10 }>;
 
-impl RequestBatch {
-    pub fn push(&mut self, request: &Request<'_>) {
-        append_frame(&mut self.0, |out| encode_into(&(VERSION, request), out));
-    }
-
-    pub fn append(&mut self, other: &RequestBatch) {
+impl<const CAPACITY_KEPT: usize> Batch<CAPACITY_KEPT> {
+    pub fn append(&mut self, other: &Self) {
         self.0.extend_from_slice(&other.0);
     }
 
@@ -37,30 +29,19 @@ impl RequestBatch {
 
     pub fn clear(&mut self) {
         self.0.clear();
-        self.0.shrink_to(REQUEST_CAPACITY_KEPT);
+        self.0.shrink_to(CAPACITY_KEPT);
+    }
+}
+
+impl RequestBatch {
+    pub fn push(&mut self, request: &Request<'_>) {
+        append_frame(&mut self.0, |out| encode_into(&(VERSION, request), out));
     }
 }
 
 impl EventBatch {
     pub fn push(&mut self, event: &Event<'_>) {
         append_frame(&mut self.0, |out| encode_into(&(VERSION, event), out));
-    }
-
-    pub fn append(&mut self, other: &EventBatch) {
-        self.0.extend_from_slice(&other.0);
-    }
-
-    pub fn bytes(&self) -> &[u8] {
-        &self.0
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
-    }
-
-    pub fn clear(&mut self) {
-        self.0.clear();
-        self.0.shrink_to(EVENT_CAPACITY_KEPT);
     }
 
     pub(super) fn events(&self) -> impl Iterator<Item = Event<'_>> {

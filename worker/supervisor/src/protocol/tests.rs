@@ -329,7 +329,7 @@ fn the_unread_file_keeps_its_golden_format() {
 }
 
 fn is_invalid<T>(decoded: Result<T, MalformedFrame>) -> bool {
-    matches!(decoded, Err(MalformedFrame::Invalid { .. }))
+    matches!(decoded, Err(MalformedFrame::Invalid(_)))
 }
 
 fn body_of(request: &Request<'_>) -> Vec<u8> {

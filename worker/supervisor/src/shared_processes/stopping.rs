@@ -11,10 +11,9 @@
 //! - `Killed`. The item runs again too, but the coordinator counts a crash, and after a few it runs
 //!   the item alone. This finds the culprit when a process dies with several items.
 
-use crate::control::TaskEnd;
 use crate::event_loop::Supervisor;
 use crate::limits::{BLOCKED_LOOP_POLL_INTERVAL_US, SHARED_KILL_GRACE_US};
-use crate::protocol::{ExitCause, Exited, ProcessExit, Stream, Usage};
+use crate::protocol::{Event, ExitCause, Exited, ProcessExit, Stream, Usage};
 use crate::stacks::Purpose;
 use crate::sys::Reaped;
 use crate::task::{StopRequest, Task, describe_crash};
@@ -62,10 +61,7 @@ impl Supervisor {
 
     /// Handles the time limit of an item, or the end of its grace period.
     pub(crate) fn on_item_timer(&mut self, task_index: u32, now: u64) {
-        let Some(process_index) = self
-            .shared_process(task_index)
-            .map(|shared| shared.task_index)
-        else {
+        let Some(process_index) = self.process_index(task_index) else {
             return;
         };
         // The item may have finished in time while the process was throttled.
@@ -130,10 +126,7 @@ impl Supervisor {
     }
 
     pub(super) fn on_item_finished(&mut self, task_index: u32, code: u8, usage: Usage, now: u64) {
-        let Some(process_index) = self
-            .shared_process(task_index)
-            .map(|shared| shared.task_index)
-        else {
+        let Some(process_index) = self.process_index(task_index) else {
             return;
         };
         let Some(process) = self.process(process_index) else {
@@ -243,14 +236,15 @@ impl Supervisor {
         let usage = self
             .process(process_index)
             .map(|process| process.meter.end_task());
-        self.report_end(TaskEnd::Exited(Exited {
+        let exited = Exited {
             fence,
             exit,
             cause: item.cause,
             duration_us: now.saturating_sub(item.started.boot_us),
             omitted: item.output.omitted(),
             usage: usage.unwrap_or_default(),
-        }));
+        };
+        self.report_end(fence, Event::Exited(exited));
 
         if was_last {
             // Queued tasks may have to wait for this process to exit, which the queue must know
