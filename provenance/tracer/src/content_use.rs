@@ -25,11 +25,7 @@ impl ContentUse {
         access.content_use.get_or_insert_with(|| {
             Box::new(ContentUse {
                 since: now(),
-                last_read: None,
-                has_read_several_versions: false,
-                has_read_since_change: false,
-                has_lost_update: false,
-                last_change: None,
+                ..ContentUse::default()
             })
         })
     }

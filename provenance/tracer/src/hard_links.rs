@@ -11,6 +11,7 @@ use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{FileHashes, FileState, TracedPath};
 use dagmar_types::collections::SortedMap;
 
+use crate::observe::file_before;
 use crate::report::{Access, Found};
 
 /// Sets `hash_before` wherever the hash is known: because the worker remembers it, or because the
@@ -40,20 +41,6 @@ pub fn add_earlier_hashes(accesses: &mut SortedMap<TracedPath, Access>, hashes: 
 /// Whether a file with this state and metadata is the one that the step first found, apart from its
 /// links. Without a hash from that time, an edit that restored the modification time is as likely.
 pub fn is_only_relinked(access: &Access, state: &FileState, stamp_now: FileStamp) -> bool {
-    let Found::File {
-        stamp,
-        is_executable,
-    } = access.before
-    else {
-        return false;
-    };
-    let Some(hash) = access.hash_before else {
-        return false;
-    };
-    let before = FileState::File {
-        hash,
-        size: stamp.size,
-        is_executable,
-    };
-    *state == before && stamp.equals_except_ctime(stamp_now)
+    matches!(access.before, Found::File { stamp, .. } if stamp.equals_except_ctime(stamp_now))
+        && file_before(access).as_ref() == Some(state)
 }

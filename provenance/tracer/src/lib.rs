@@ -109,12 +109,8 @@ fn run(
         return ExitCode::from(2);
     };
     let recorder = Recorder::new(report_path.into(), translate);
-    match tracer::run(
-        recorder,
-        &program,
-        &arguments.collect::<Vec<_>>(),
-        interaction,
-    ) {
+    let arguments = Vec::from_iter(arguments);
+    match tracer::run(recorder, &program, &arguments, interaction) {
         Ok(status) => exit_like(status),
         Err(error) => {
             eprintln!("dagmar: cannot start `{}`: {error}", program.display());

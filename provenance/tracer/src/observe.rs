@@ -154,7 +154,7 @@ fn add_returned(accesses: &mut SortedMap<TracedPath, Access>, layout: &Layout) {
     let worker = Tracee(std::process::id() as i32);
     let mut reads = Paths::default();
     for path in &layout.returned {
-        if let Some(root) = reads.resolve(worker, "/".as_ref(), path, LastLink::Follow)
+        if let Some(root) = reads.resolve_absolute(worker, path)
             && !layout.is_private(&root)
         {
             reads.read_tree(&root);
@@ -507,15 +507,16 @@ impl<'a> Observer<'a> {
         }
 
         if let Some((filter, names)) = &access.listing {
-            let compared = self.compare_listing(path, access, *filter, names);
-            if compared.is_changed_by_others {
+            let (listing, is_changed_by_others) =
+                self.compare_listing(path, access, *filter, names);
+            if is_changed_by_others {
                 self.add_doubt(Doubt::ChangedWhileRunning, path);
             }
-            self.add_input(path, Observation::Listing(compared.listing));
+            self.add_input(path, Observation::Listing(listing));
         } else if must_start_empty {
             // Without a listing the step has not seen what others have added, so there is no doubt.
-            let compared = self.compare_listing(path, access, ListingFilter::All, &[]);
-            self.add_input(path, Observation::Listing(compared.listing));
+            let (listing, _) = self.compare_listing(path, access, ListingFilter::All, &[]);
+            self.add_input(path, Observation::Listing(listing));
         }
     }
 
@@ -531,14 +532,15 @@ impl<'a> Observer<'a> {
     }
 
     /// Compares the entries that the step has `listed`, which are sorted, with the present ones,
-    /// and separates those that it depends on from its own.
+    /// and separates those that it depends on from its own. Also returns whether another process has
+    /// added or removed an entry.
     fn compare_listing(
         &self,
         path: &TracedPath,
         access: &Access,
         filter: ListingFilter,
         listed: &[EntryName],
-    ) -> ComparedListing {
+    ) -> (Listing, bool) {
         let present = list_directory(path.as_path()).unwrap_or_default();
         let mut listing = Listing {
             filter,
@@ -579,10 +581,7 @@ impl<'a> Observer<'a> {
                 }
             }
         }
-        ComparedListing {
-            listing,
-            is_changed_by_others,
-        }
+        (listing, is_changed_by_others)
     }
 
     fn role_of(&self, entry: &TracedPath, exists: bool) -> EntryRole {
@@ -632,12 +631,6 @@ pub fn file_before(access: &Access) -> Option<FileState> {
         size: stamp.size,
         is_executable: *is_executable,
     })
-}
-
-struct ComparedListing {
-    listing: Listing,
-    /// Whether another process has added or removed an entry.
-    is_changed_by_others: bool,
 }
 
 /// What an entry of a listed directory is to the step.

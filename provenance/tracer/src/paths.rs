@@ -120,6 +120,11 @@ impl Paths {
         None
     }
 
+    /// Resolves a path that starts at the root, and follows a link at its end.
+    pub fn resolve_absolute(&mut self, thread: Tracee, path: &Path) -> Option<PathBuf> {
+        self.resolve(thread, "/".as_ref(), path, LastLink::Follow)
+    }
+
     /// Splits a path into its directory and its last name, if the directory needs no resolving.
     /// Recorded paths are absolute and have no links, and most calls are in a recorded directory.
     fn split_at_known_directory<'p>(&self, path: &'p Path) -> Option<(&'p Path, &'p Path)> {
@@ -377,12 +382,8 @@ impl Paths {
         for _ in 0..=INTERPRETERS_MAX {
             self.see(&program, Seen::Content);
             let next = interpreter_of(&program).and_then(|interpreter| {
-                self.resolve(
-                    thread,
-                    &thread.descriptor(libc::AT_FDCWD).ok()?,
-                    &interpreter,
-                    LastLink::Follow,
-                )
+                let directory = thread.descriptor(libc::AT_FDCWD).ok()?;
+                self.resolve(thread, &directory, &interpreter, LastLink::Follow)
             });
             let Some(next) = next else { return };
             program = next;
@@ -589,13 +590,9 @@ impl Paths {
             {
                 after = Some(Found::SharedFile);
             }
-            (
-                TracedPath::new(path),
-                Access {
-                    after,
-                    ..access.clone()
-                },
-            )
+            let mut access = access.clone();
+            access.after = after;
+            (TracedPath::new(path), access)
         };
         used.map(complete).collect()
     }
@@ -648,7 +645,7 @@ impl Paths {
     fn forget_trees(&mut self, thread: Tracee, roots: &[PathBuf]) {
         let mut resolved: Vec<PathBuf> = Vec::new();
         for root in roots {
-            resolved.extend(self.resolve(thread, "/".as_ref(), root, LastLink::Follow));
+            resolved.extend(self.resolve_absolute(thread, root));
         }
         let roots: HashSet<&OsStr> = resolved.iter().map(|root| root.as_os_str()).collect();
         let above_roots: HashSet<&OsStr> = resolved

@@ -256,11 +256,11 @@ impl<'a> Recorder<'a> {
             Call::Remove(path) => {
                 self.on_path(stop, path, |paths, path| paths.remove(thread, path))?
             }
-            Call::Rename { from, to, flags } => {
+            Call::Rename(from, to, flags) => {
                 let flags = flags.map_or(0, |index| arguments[index] as u32);
                 self.rename(stop, from, to, flags)?;
             }
-            Call::HardLink { from, to } => {
+            Call::HardLink(from, to) => {
                 self.on_path(stop, from, Paths::link_to)?;
                 self.on_path(stop, to, |paths, path| paths.create(thread, path))?;
             }
@@ -410,10 +410,7 @@ impl<'a> Recorder<'a> {
         let directory = Path::new(OsStr::from_bytes(&announcement[end + 1..]));
         for name in announcement[..end].split(|byte| *byte == b'/') {
             let path = directory.join(OsStr::from_bytes(name));
-            let Some(path) = self
-                .paths
-                .resolve(thread, "/".as_ref(), &path, LastLink::Follow)
-            else {
+            let Some(path) = self.paths.resolve_absolute(thread, &path) else {
                 continue;
             };
             self.paths.see(&path, Seen::Metadata);
@@ -425,13 +422,8 @@ impl<'a> Recorder<'a> {
 
     fn import(&mut self, thread: Tracee, hash_and_path: &[u8]) {
         let (hash, path) = hash_and_path.split_at(hash_and_path.len().min(SHA256_HEX_DIGITS));
-        let path = self.paths.resolve(
-            thread,
-            "/".as_ref(),
-            OsStr::from_bytes(path).as_ref(),
-            LastLink::Follow,
-        );
-        if let Some(path) = path {
+        let path = Path::new(OsStr::from_bytes(path));
+        if let Some(path) = self.paths.resolve_absolute(thread, path) {
             self.paths
                 .import(&path, str::from_utf8(hash).ok().and_then(Digest::from_hex));
         }
@@ -473,12 +465,8 @@ impl<'a> Recorder<'a> {
     }
 
     fn resolve_socket(&mut self, thread: Tracee, path: &Path) -> io::Result<Option<PathBuf>> {
-        Ok(self.paths.resolve(
-            thread,
-            &thread.descriptor(libc::AT_FDCWD)?,
-            path,
-            LastLink::Follow,
-        ))
+        let base = thread.descriptor(libc::AT_FDCWD)?;
+        Ok(self.paths.resolve(thread, &base, path, LastLink::Follow))
     }
 
     /// A listing takes several `getdents` calls, and a hint covers only the first. So in a

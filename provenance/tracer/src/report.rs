@@ -48,7 +48,7 @@ pub struct Report {
 }
 
 /// Everything that a step did with one path.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Access {
     /// What was there when the step first named the path.
     pub(crate) before: Found,
@@ -76,7 +76,7 @@ pub struct Access {
 }
 
 /// When a step has read and changed the content of a file.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ContentUse {
     pub(crate) since: WallTime,
     /// The version that the step has last opened for reading.
@@ -101,8 +101,9 @@ pub enum ContentChange {
 }
 
 /// How much a step has learned about a path, in increasing order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub enum Seen {
+    #[default]
     Nothing,
     /// Whether it exists, and whether it is a file, a directory or a link.
     Type,
@@ -112,8 +113,9 @@ pub enum Seen {
 }
 
 /// The state of a path at one moment. A symbolic link is not followed.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub enum Found {
+    #[default]
     Absent,
     File {
         stamp: FileStamp,
@@ -165,17 +167,7 @@ impl Access {
     pub fn new(before: Found) -> Access {
         Access {
             before,
-            hash_before: None,
-            seen: Seen::Nothing,
-            is_updated: false,
-            is_replaced: false,
-            is_removed: false,
-            is_ensured: false,
-            is_read_back: false,
-            after: None,
-            listing: None,
-            module: None,
-            content_use: None,
+            ..Access::default()
         }
     }
 

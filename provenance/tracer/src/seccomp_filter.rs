@@ -168,39 +168,25 @@ fn trace_unless(argument: usize, comparison: u32, value: u32) -> Vec<sock_filter
 }
 
 fn load(offset: usize) -> sock_filter {
-    sock_filter {
-        code: (BPF_LD | BPF_W | BPF_ABS) as u16,
-        jt: 0,
-        jf: 0,
-        k: offset as u32,
-    }
+    instruction(BPF_LD | BPF_W | BPF_ABS, offset as u32, 0, 0)
 }
 
 /// Skips the next `count` instructions if the loaded word compares to `value` in this way.
 fn skip_if(comparison: u32, value: u32, count: u8) -> sock_filter {
-    sock_filter {
-        code: (BPF_JMP | comparison | BPF_K) as u16,
-        jt: count,
-        jf: 0,
-        k: value,
-    }
+    instruction(BPF_JMP | comparison | BPF_K, value, count, 0)
 }
 
 /// The opposite of [`skip_if`].
 fn skip_unless(comparison: u32, value: u32, count: u8) -> sock_filter {
-    sock_filter {
-        code: (BPF_JMP | comparison | BPF_K) as u16,
-        jt: 0,
-        jf: count,
-        k: value,
-    }
+    instruction(BPF_JMP | comparison | BPF_K, value, 0, count)
 }
 
 fn verdict(action: u32) -> sock_filter {
-    sock_filter {
-        code: (BPF_RET | BPF_K) as u16,
-        jt: 0,
-        jf: 0,
-        k: action,
-    }
+    instruction(BPF_RET | BPF_K, action, 0, 0)
+}
+
+/// A jump skips `jt` instructions if its comparison with `k` is true, and `jf` if it is false.
+fn instruction(code: u32, k: u32, jt: u8, jf: u8) -> sock_filter {
+    let code = code as u16;
+    sock_filter { code, jt, jf, k }
 }

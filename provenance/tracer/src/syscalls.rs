@@ -58,15 +58,10 @@ pub enum Call {
     Create(PathArgument),
     MakeDirectory(PathArgument),
     Remove(PathArgument),
-    Rename {
-        from: PathArgument,
-        to: PathArgument,
-        flags: Option<usize>,
-    },
-    HardLink {
-        from: PathArgument,
-        to: PathArgument,
-    },
+    /// The old path, the new one, and the index of the flags.
+    Rename(PathArgument, PathArgument, Option<usize>),
+    /// The existing path, and the new one.
+    HardLink(PathArgument, PathArgument),
     Bind,
     Listen,
     Accept,
@@ -147,26 +142,12 @@ const COMMON: &[(c_long, Call)] = &[
     (libc::SYS_unlinkat, Call::Remove(at(0, Never))),
     (
         libc::SYS_renameat2,
-        Call::Rename {
-            from: at(0, Never),
-            to: at(2, Never),
-            flags: Some(4),
-        },
+        Call::Rename(at(0, Never), at(2, Never), Some(4)),
     ),
-    (
-        SYS_RENAMEAT,
-        Call::Rename {
-            from: at(0, Never),
-            to: at(2, Never),
-            flags: None,
-        },
-    ),
+    (SYS_RENAMEAT, Call::Rename(at(0, Never), at(2, Never), None)),
     (
         libc::SYS_linkat,
-        Call::HardLink {
-            from: at(0, OnRequest(4)),
-            to: at(2, Never),
-        },
+        Call::HardLink(at(0, OnRequest(4)), at(2, Never)),
     ),
     (libc::SYS_bind, Call::Bind),
     (libc::SYS_listen, Call::Listen),
@@ -232,18 +213,11 @@ const LEGACY: &[(c_long, Call)] = &[
     (libc::SYS_rmdir, Call::Remove(path(0, Never))),
     (
         libc::SYS_rename,
-        Call::Rename {
-            from: path(0, Never),
-            to: path(1, Never),
-            flags: None,
-        },
+        Call::Rename(path(0, Never), path(1, Never), None),
     ),
     (
         libc::SYS_link,
-        Call::HardLink {
-            from: path(0, Never),
-            to: path(1, Never),
-        },
+        Call::HardLink(path(0, Never), path(1, Never)),
     ),
 ];
 #[cfg(not(target_arch = "x86_64"))]
