@@ -66,6 +66,7 @@ pub struct JoinedWorker {
 
 /// The state of the autoscaler between polls. A class is keyed by the prefix of its job names,
 /// `GROUP-CLASS-`.
+#[derive(Default)]
 pub struct ScalingPolicy {
     group: ScalingGroup,
     /// The number of queued steps of each class at the last poll; None before the first poll.
@@ -80,7 +81,7 @@ pub struct ScalingPolicy {
 }
 
 /// The backoff before the next job of a class.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 struct Backoff {
     /// Consecutive jobs that produced no usable worker.
     failures: u32,
@@ -111,10 +112,7 @@ impl ScalingPolicy {
     pub fn new(group: ScalingGroup) -> Self {
         ScalingPolicy {
             group,
-            previous_demand: None,
-            pending: SortedMap::new(),
-            backoffs: SortedMap::new(),
-            size_limits: SortedMap::new(),
+            ..ScalingPolicy::default()
         }
     }
 
@@ -325,18 +323,10 @@ impl ScalingPolicy {
         }
 
         for class in classes {
-            let failures = self
-                .backoffs
-                .get(class)
-                .map_or(0, |backoff| backoff.failures);
-            let until = now + Span(BACKOFF_INITIAL.0 << failures.min(BACKOFF_DOUBLINGS_MAX));
-            self.backoffs.insert(
-                class.to_owned(),
-                Backoff {
-                    failures: failures + 1,
-                    until,
-                },
-            );
+            let backoff = self.backoffs.entry(class.to_owned()).or_default();
+            backoff.until =
+                now + Span(BACKOFF_INITIAL.0 << backoff.failures.min(BACKOFF_DOUBLINGS_MAX));
+            backoff.failures += 1;
         }
     }
 }

@@ -27,7 +27,7 @@ use dagmar_types::limits::SUPERVISOR_QUEUE_FACTOR;
 
 use crate::fence_table::{Lease, TrialKey};
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Admission {
     capacity_millis: u32,
     /// Milli-cpus of all trials at the supervisor, running or waiting there.
@@ -56,12 +56,7 @@ impl Admission {
     pub fn new(capacity_millis: u32) -> Self {
         Admission {
             capacity_millis,
-            dispatched_millis: 0,
-            tenant_millis: SortedMap::new(),
-            resumed_millis: SortedMap::new(),
-            waiting: SortedMap::new(),
-            parked: SortedMap::new(),
-            shared_processes: SortedMap::new(),
+            ..Admission::default()
         }
     }
 

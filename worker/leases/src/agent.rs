@@ -107,9 +107,7 @@ impl Agent {
                     started_at: None,
                     stopping,
                 },
-                RecoveredState::Finished(outcome) => {
-                    LeasePhase::Finished(Box::new(enforce_size_limit(outcome)))
-                }
+                RecoveredState::Finished(outcome) => finished(outcome),
                 RecoveredState::Gone { started } => LeasePhase::Gone { started },
             };
 
@@ -648,10 +646,7 @@ impl Agent {
             Some(StopCause::Evicted { .. }) | None => {}
         }
 
-        self.transition(
-            fence,
-            LeasePhase::Finished(Box::new(enforce_size_limit(outcome))),
-        );
+        self.transition(fence, finished(outcome));
     }
 
     fn end_without_outcome(&mut self, fence: Fence, phase: LeasePhase) {
@@ -738,6 +733,10 @@ impl ExclusiveDeadline {
             ExclusiveDeadline::Unlimited => true,
         }
     }
+}
+
+fn finished(outcome: Outcome) -> LeasePhase {
+    LeasePhase::Finished(Box::new(enforce_size_limit(outcome)))
 }
 
 fn enforce_size_limit(outcome: Outcome) -> Outcome {

@@ -72,10 +72,7 @@ pub(super) fn stopped_rank_phase(cause: StopCause, outcome: &Outcome) -> Option<
         (StopCause::Evicted { .. }, TrialStatus::Cancelled) => {
             Some(LeasePhase::Gone { started: true })
         }
-        (StopCause::Cancelled, TrialStatus::Failed(_)) => {
-            let outcome = super::enforce_size_limit(outcome.clone());
-            Some(LeasePhase::Finished(Box::new(outcome)))
-        }
+        (StopCause::Cancelled, TrialStatus::Failed(_)) => Some(super::finished(outcome.clone())),
         _ => None,
     }
 }
