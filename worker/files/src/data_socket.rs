@@ -33,6 +33,7 @@ use dagmar_environment::host::{run_as, untrusted_files};
 use dagmar_storage::files::{AtomicFile, Durability};
 use dagmar_storage::tree::{self, ContentReader};
 use dagmar_storage::{BlobSource, regular_file};
+use dagmar_supervisor::descriptors::send_files;
 use dagmar_supervisor::sync::lock;
 use dagmar_types::artifact::{PathPattern, is_literal};
 use dagmar_types::data::DataRef;
@@ -494,18 +495,7 @@ impl Session<'_> {
 fn reply(mut stream: &UnixStream, message: &Json, file: Option<&File>) -> io::Result<()> {
     let frame = step_socket::frame(message)?;
     let attached = Vec::from_iter(file.map(File::as_fd));
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    if !attached.is_empty() {
-        control.push(SendAncillaryMessage::ScmRights(&attached));
-    }
-
-    let sent = rustix::net::sendmsg(
-        stream,
-        &[IoSlice::new(&frame)],
-        &mut control,
-        SendFlags::NOSIGNAL,
-    )?;
+    let sent = send_files(stream, &frame, &attached, SendFlags::NOSIGNAL)?;
     stream.write_all(&frame[sent..])?;
     if file.is_some() {
         // Wait for the acknowledgement, since the number of files in flight is limited.

@@ -26,6 +26,7 @@ use rustix::net::{
 use rustix::process::{Pid, PidfdFlags, Signal, WaitId, WaitIdOptions};
 
 use crate::cgroup::Cgroup;
+use crate::descriptors::send_files;
 use crate::environment::Environment;
 use crate::limits::FORK_SERVER_TIMEOUT_US;
 use crate::procfs::raw_pid;
@@ -182,11 +183,7 @@ impl ForkServer {
 
         let mut passed = vec![*stdout, *stderr, child_end.as_fd()];
         passed.extend(further);
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(4))];
-        let mut rights = SendAncillaryBuffer::new(&mut space);
-        rights.push(SendAncillaryMessage::ScmRights(&passed));
-        let request = [IoSlice::new(&FORK_REQUEST)];
-        retry_on_intr(|| sendmsg(&self.control, &request, &mut rights, SendFlags::NOSIGNAL))?;
+        retry_on_intr(|| send_files(&self.control, &FORK_REQUEST, &passed, SendFlags::NOSIGNAL))?;
 
         // Close our copy, or the read below would not see end-of-file if the fork dies.
         drop(child_end);

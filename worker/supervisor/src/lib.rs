@@ -13,6 +13,7 @@ mod cleanup;
 pub mod clock;
 mod control;
 mod cpu_queue;
+pub mod descriptors;
 pub mod environment;
 mod event_loop;
 mod file_limit;

@@ -13,11 +13,12 @@ use std::env;
 use std::ffi::OsString;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::mem::MaybeUninit;
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use dagmar_supervisor::descriptors::{receive_two_files, send_files};
 use dagmar_types::json_scan::{self, Token};
 use rustix::fs::FileType;
 use rustix::net::{
@@ -199,43 +200,23 @@ impl Request {
         let text = serde_json::to_vec(self)?;
         let length = u32::try_from(text.len()).unwrap_or(u32::MAX).to_le_bytes();
         let outputs = [rustix::stdio::stdout(), rustix::stdio::stderr()];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&outputs));
-        sendmsg(
-            connection,
-            &[IoSlice::new(&length)],
-            &mut control,
-            SendFlags::empty(),
-        )?;
+        send_files(connection, &length, &outputs, SendFlags::empty())?;
         connection.write_all(&text)
     }
 
     /// Reads a request, and redirects this process's stdout and stderr to the client's.
     fn receive(connection: &UnixStream) -> io::Result<Request> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
         let mut length = [0; 4];
-        recvmsg(
-            connection,
-            &mut [IoSliceMut::new(&mut length)],
-            &mut control,
-            RecvFlags::WAITALL,
-        )?;
-        let Some(RecvAncillaryMessage::ScmRights(outputs)) = control.drain().next() else {
-            return Err(io::ErrorKind::InvalidData.into());
-        };
+        let outputs = receive_two_files(connection, &mut length)?;
 
         // Accept only pipes: some files and sockets allow a write by root that they refuse the
         // client.
-        let mut pipes = outputs.filter(|output| {
+        let is_pipe = |output: &OwnedFd| {
             rustix::fs::fstat(output)
                 .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_fifo())
-        });
-        let (stdout, stderr) = pipes
-            .next()
-            .zip(pipes.next())
-            .ok_or(io::ErrorKind::InvalidData)?;
+        };
+        let pipes = outputs.filter(|outputs| outputs.iter().all(is_pipe));
+        let [stdout, stderr] = pipes.ok_or(io::ErrorKind::InvalidData)?;
         rustix::stdio::dup2_stdout(stdout)?;
         rustix::stdio::dup2_stderr(stderr)?;
         let length = u32::from_le_bytes(length).min(REQUEST_BYTES_MAX);

@@ -18,6 +18,7 @@ use rustix::fs::MemfdFlags;
 use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
 
+use crate::descriptors::send_files;
 use crate::limits::{DRAIN_BYTES_MAX, READ_BYTES};
 use crate::protocol::{Stream, Usage};
 
@@ -116,7 +117,8 @@ impl LoopProbe {
     pub fn send_to(socket: BorrowedFd<'_>) -> Result<LoopProbe, Errno> {
         let file = rustix::fs::memfd_create("dagmar-loop", MemfdFlags::CLOEXEC)?;
         rustix::fs::ftruncate(&file, LoopProbe::BYTES as u64)?;
-        send_file(socket, file.as_fd())?;
+        let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
+        send_files(socket, &[0], &[file.as_fd()], flags)?;
         Ok(LoopProbe(file))
     }
 
@@ -128,16 +130,6 @@ impl LoopProbe {
         };
         (u64::from_ne_bytes(*has_item) != 0).then_some(u64::from_ne_bytes(*fence))
     }
-}
-
-fn send_file(socket: BorrowedFd<'_>, file: BorrowedFd<'_>) -> Result<(), Errno> {
-    let files = [file];
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
-    let mut control = SendAncillaryBuffer::new(&mut space);
-    control.push(SendAncillaryMessage::ScmRights(&files));
-    let flags = SendFlags::DONTWAIT | SendFlags::NOSIGNAL;
-    rustix::net::sendmsg(socket, &[IoSlice::new(&[0])], &mut control, flags)?;
-    Ok(())
 }
 
 #[cfg(test)]

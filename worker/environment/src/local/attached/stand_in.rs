@@ -17,6 +17,7 @@ use std::os::unix::net::{SocketAddr, UnixStream};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, ExitStatus};
 
+use dagmar_supervisor::descriptors::{receive_two_files, send_files};
 use dagmar_types::graph::{AttachedStreams, CommandInput};
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
@@ -107,16 +108,7 @@ impl Launch {
         }
 
         let logs = [stdio::stdout(), stdio::stderr()];
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-        let mut control = SendAncillaryBuffer::new(&mut space);
-        control.push(SendAncillaryMessage::ScmRights(&logs));
-        // Descriptors can only travel with at least one byte of data.
-        sendmsg(
-            &caller,
-            &[IoSlice::new(&[0])],
-            &mut control,
-            SendFlags::empty(),
-        )?;
+        send_files(&caller, &[0], &logs, SendFlags::empty())?;
         writeln!(caller, "{}", serde_json::to_string(self)?)?;
 
         let mut status = [0; 4];
@@ -127,24 +119,8 @@ impl Launch {
 
 impl Handover {
     pub fn receive(stand_in: &UnixStream) -> io::Result<Handover> {
-        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(2))];
-        let mut control = RecvAncillaryBuffer::new(&mut space);
-        let flags = RecvFlags::CMSG_CLOEXEC;
-        recvmsg(
-            stand_in,
-            &mut [IoSliceMut::new(&mut [0])],
-            &mut control,
-            flags,
-        )?;
-        let mut logs = Vec::new();
-        for message in control.drain() {
-            if let RecvAncillaryMessage::ScmRights(descriptors) = message {
-                logs.extend(descriptors);
-            }
-        }
-        let Ok([stdout_log, stderr_log]) = <[OwnedFd; 2]>::try_from(logs) else {
-            return Err(io::ErrorKind::UnexpectedEof.into());
-        };
+        let logs = receive_two_files(stand_in, &mut [0])?;
+        let [stdout_log, stderr_log] = logs.ok_or(io::ErrorKind::UnexpectedEof)?;
 
         let mut line = String::new();
         BufReader::new(stand_in).read_line(&mut line)?;
