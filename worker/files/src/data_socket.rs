@@ -156,7 +156,7 @@ impl SigningKey {
         }
         let mut key = [0; 32];
         let file = AtomicFile::create_private(path)?;
-        getrandom::fill(&mut key).map_err(|error| io::Error::other(error.to_string()))?;
+        getrandom::fill(&mut key)?;
         file.as_file().write_all(&key)?;
         file.commit(Durability::None)?;
         Ok(SigningKey(key))

@@ -210,6 +210,17 @@ pub fn children(cgroup: &Path) -> impl Iterator<Item = PathBuf> + use<> {
         .map(|entry| entry.path())
 }
 
+/// A cgroup and all below it, with parents before their children.
+pub fn tree(root: &Path) -> Vec<PathBuf> {
+    let mut tree = vec![root.to_owned()];
+    let mut next = 0;
+    while let Some(parent) = tree.get(next) {
+        tree.extend(children(parent));
+        next += 1;
+    }
+    tree
+}
+
 /// Removes a cgroup and the cgroups below it, except any that still has a process.
 fn remove(cgroup: &Path) {
     if fs::remove_dir(cgroup).is_ok() {
@@ -217,13 +228,7 @@ fn remove(cgroup: &Path) {
     }
     // The task may have created nested cgroups. They have to be removed with `rmdir`, children
     // first: `remove_dir_all` would fail on the control files.
-    let mut tree = vec![cgroup.to_owned()];
-    let mut next = 0;
-    while let Some(parent) = tree.get(next) {
-        tree.extend(children(parent));
-        next += 1;
-    }
-    for cgroup in tree.iter().rev() {
+    for cgroup in tree(cgroup).iter().rev() {
         let _ = fs::remove_dir(cgroup);
     }
 }

@@ -55,9 +55,8 @@ pub fn next_incarnation(
 
     let id = certified.map_or(previous_id, |id| id.0);
     let number = previous_number + 1;
-    let mut bytes = Vec::new();
     let body = [&id.to_be_bytes()[..], &number.to_be_bytes()].concat();
-    envelope::seal_into(EnvelopeKind::WorkerIdentity, VERSION, &body, &mut bytes);
+    let bytes = envelope::seal(EnvelopeKind::WorkerIdentity, VERSION, &body);
     files::replace_durably(&path, &bytes)?;
     let epoch = records_epoch(data_dir, lock, id)
         .map_err(|error| Error::storage("write to", data_dir, &error))?;
@@ -91,7 +90,7 @@ fn records_epoch(data_dir: &Path, lock: &File, worker: u128) -> io::Result<u32> 
     }
 
     // Avoid 0, which tells the coordinator that the worker has no earlier records.
-    let epoch = (random().map_err(|error| io::Error::other(error.message))? as u32).max(1);
+    let epoch = getrandom::u32()?.max(1);
     fs::write(path, format!("{scope}{epoch}\n"))?;
     Ok(epoch)
 }

@@ -234,7 +234,7 @@ pub fn release() -> ExitCode {
 
     // A controller can be disabled only after it is disabled in all children.
     let disable_controllers = |cgroup: &Path| write(cgroup, SUBTREE_CONTROL, "-cpu -memory -pids");
-    for cgroup in descendants(service).iter().rev() {
+    for cgroup in cgroup::tree(service)[1..].iter().rev() {
         // This fails if the cgroup's step has just ended.
         let _ = disable_controllers(cgroup);
     }
@@ -243,17 +243,6 @@ pub fn release() -> ExitCode {
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
-}
-
-/// All cgroups below `root`, with parents before their children.
-fn descendants(root: &Path) -> Vec<PathBuf> {
-    let mut found: Vec<PathBuf> = cgroup::children(root).collect();
-    let mut next = 0;
-    while let Some(parent) = found.get(next) {
-        found.extend(cgroup::children(parent));
-        next += 1;
-    }
-    found
 }
 
 fn create(cgroup: &Path) -> io::Result<()> {

@@ -114,7 +114,7 @@ fn remove_entry(
         Ok(()) => return Ok(false),
     }
     if depth == RECURSION_DEPTH_MAX {
-        let unique = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let unique = getrandom::u64()?;
         renameat(directory, name, root, format!("{unique:x}"))?;
         return Ok(true);
     }

@@ -85,10 +85,7 @@ pub struct SupervisorClient {
 
 /// A supervisor left by an earlier daemon, connected but not yet adopted.
 pub struct AdoptableSupervisor {
-    socket: UnixStream,
-    frames: FrameReader,
-    pid: u32,
-    mark: SupervisorMark,
+    connection: Connection,
     /// The trials that run or wait there. Ends that happened meanwhile follow as events, and are
     /// repeated to later daemons until [`Request::Acknowledge`].
     pub tasks: Vec<ListedTask>,
@@ -229,13 +226,15 @@ impl SupervisorClient {
             tasks = tasks.len(),
             "found the supervisor of the previous worker"
         );
-        Ok(AdoptableSupervisor {
+        let connection = Connection {
             socket: socket_end,
             frames,
             pid,
             mark,
-            tasks,
-        })
+            outlives_daemon: true,
+            child: None,
+        };
+        Ok(AdoptableSupervisor { connection, tasks })
     }
 
     fn from_connection(
@@ -410,7 +409,7 @@ impl Drop for SupervisorClient {
 
 impl AdoptableSupervisor {
     pub fn mark(&self) -> &SupervisorMark {
-        &self.mark
+        &self.connection.mark
     }
 
     /// Takes the supervisor over. The events that it kept come first.
@@ -418,15 +417,7 @@ impl AdoptableSupervisor {
         self,
         listen: impl FnMut(SupervisorMessage<'_>) + Send + 'static,
     ) -> io::Result<SupervisorClient> {
-        let connection = Connection {
-            socket: self.socket,
-            frames: self.frames,
-            pid: self.pid,
-            mark: self.mark,
-            outlives_daemon: true,
-            child: None,
-        };
-        SupervisorClient::from_connection(connection, listen)
+        SupervisorClient::from_connection(self.connection, listen)
     }
 }
 
@@ -615,14 +606,9 @@ impl Reader {
     /// Returns whether the supervisor exits within [`EXIT_TIMEOUT`]. A dying process closes its
     /// socket a moment before it exits.
     fn wait_for_exit(&self) -> bool {
-        let deadline = Instant::now() + EXIT_TIMEOUT;
-        while Instant::now() < deadline {
-            if procfs::stat(self.pid).is_none_or(|stat| stat.zombie) {
-                return true;
-            }
-            std::thread::sleep(Duration::from_millis(2));
-        }
-        false
+        wait_until(EXIT_TIMEOUT, || {
+            procfs::stat(self.pid).is_none_or(|stat| stat.zombie)
+        })
     }
 
     /// Whether this supervisor left a process whose environment does not name it. Such a process
@@ -673,11 +659,20 @@ pub fn wait_for_unread_file(root: &Path) {
     let Ok(file) = File::open(root.join(UNREAD_FILE)) else {
         return;
     };
-    let deadline = Instant::now() + WRITER_TIMEOUT;
-    while flock(&file, FlockOperation::NonBlockingLockShared).is_err() && Instant::now() < deadline
-    {
+    let is_written = || flock(&file, FlockOperation::NonBlockingLockShared).is_ok();
+    wait_until(WRITER_TIMEOUT, is_written);
+}
+
+/// Polls a condition. Returns false if it is still not met after the timeout.
+pub(crate) fn wait_until(timeout: Duration, mut is_met: impl FnMut() -> bool) -> bool {
+    let deadline = Instant::now() + timeout;
+    while !is_met() {
+        if Instant::now() >= deadline {
+            return false;
+        }
         std::thread::sleep(Duration::from_millis(2));
     }
+    true
 }
 
 /// Kills every process that carries `mark`, and repeats that until none is left. Returns their
@@ -703,9 +698,8 @@ fn is_helper(pid: u32) -> bool {
 /// Kills the processes that `is_target` selects, with their descendants, until none is left.
 /// Returns their number.
 fn kill_all(timeout: Duration, is_target: impl Fn(u32) -> bool) -> usize {
-    let deadline = Instant::now() + timeout;
     let mut killed = dagmar_types::collections::SortedSet::new();
-    loop {
+    wait_until(timeout, || {
         let mut found_any = false;
         for root in procfs::all_pids().filter(|pid| is_target(*pid)) {
             for pid in procfs::tree(root) {
@@ -719,11 +713,9 @@ fn kill_all(timeout: Duration, is_target: impl Fn(u32) -> bool) -> usize {
         for pid in killed.iter().copied().filter_map(procfs::to_pid) {
             let _ = rustix::process::waitpid(Some(pid), WaitOptions::NOHANG);
         }
-        if !found_any || Instant::now() >= deadline {
-            return killed.len();
-        }
-        std::thread::sleep(Duration::from_millis(2));
-    }
+        !found_any
+    });
+    killed.len()
 }
 
 #[cfg(test)]

@@ -53,6 +53,16 @@ pub struct OpenTrial {
     pub outcome: Option<Outcome>,
 }
 
+impl OpenTrial {
+    fn new(trial: RecordedTrial) -> Self {
+        OpenTrial {
+            trial,
+            process: None,
+            outcome: None,
+        }
+    }
+}
+
 /// The writer of records.
 pub struct TrialRecords {
     path: PathBuf,
@@ -153,19 +163,9 @@ impl TrialRecords {
     }
 
     pub fn requested(&mut self, fence: Fence, trial: RecordedTrial) {
-        let record = Record::Requested {
-            fence,
-            trial: trial.clone(),
-        };
-        record.seal_into(&mut self.buffer);
+        self.open.insert(fence, OpenTrial::new(trial.clone()));
+        Record::Requested { fence, trial }.seal_into(&mut self.buffer);
         self.is_urgent = true;
-        self.open.insert(
-            fence,
-            OpenTrial {
-                trial,
-                ..OpenTrial::default()
-            },
-        );
     }
 
     pub fn started(&mut self, process: RecordedProcess) {
@@ -264,21 +264,13 @@ impl TrialRecords {
 }
 
 fn seal_all(open: &SortedMap<Fence, OpenTrial>, out: &mut Vec<u8>) {
-    for (fence, open_trial) in open {
-        let OpenTrial {
-            trial,
-            process,
-            outcome,
-        } = open_trial;
-        Record::Requested {
-            fence: *fence,
-            trial: trial.clone(),
+    for (&fence, open_trial) in open {
+        let trial = open_trial.trial.clone();
+        Record::Requested { fence, trial }.seal_into(out);
+        if let Some(process) = open_trial.process {
+            Record::Started(process).seal_into(out);
         }
-        .seal_into(out);
-        if let Some(process) = process {
-            Record::Started(*process).seal_into(out);
-        }
-        if let Some(outcome) = outcome {
+        if let Some(outcome) = &open_trial.outcome {
             Record::Finished(outcome.clone()).seal_into(out);
         }
     }

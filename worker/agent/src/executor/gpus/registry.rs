@@ -240,7 +240,7 @@ fn try_lock(file: &File) -> io::Result<bool> {
 }
 
 pub(super) fn random_name() -> io::Result<String> {
-    let number = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+    let number = getrandom::u64()?;
     Ok(format!("{number:016x}"))
 }
 

@@ -8,6 +8,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use dagmar_storage::files::if_exists;
 use dagmar_storage::unsynced::boot_id;
 use dagmar_supervisor::procfs::{self, ProcessStat};
 use dagmar_types::collections::SortedMap;
@@ -18,7 +19,7 @@ use dagmar_types::ids::Fence;
 use super::format::{Record, VERSION};
 use super::{OpenTrial, RecordedProcess, watermark};
 use crate::host::run_as;
-use crate::host::supervisor::{SupervisorMark, kill_marked};
+use crate::host::supervisor::{SupervisorMark, kill_marked, wait_until};
 
 /// The time limit for the end of killed processes.
 const SWEEP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,12 +54,8 @@ impl Leftovers {
     }
 
     pub(super) fn read_in_boot(path: &Path, boot_id_now: &str) -> io::Result<Self> {
-        let bytes = match fs::read(path) {
-            Ok(bytes) => bytes,
-            Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(Leftovers::default());
-            }
-            Err(error) => return Err(error),
+        let Some(bytes) = if_exists(fs::read(path))? else {
+            return Ok(Leftovers::default());
         };
         let Replayed {
             leftovers,
@@ -72,13 +69,13 @@ impl Leftovers {
         if let Some(error) = damage
             && (lacks_synced_bytes || leftovers.is_from_this_boot())
         {
-            return Err(io::Error::new(io::ErrorKind::InvalidData, error));
+            return Err(invalid(error));
         }
         if lacks_synced_bytes {
             let message = format!(
                 "the file is truncated: expected {synced_length} bytes, found {intact_length}"
             );
-            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+            return Err(invalid(message));
         }
         Ok(leftovers)
     }
@@ -87,7 +84,7 @@ impl Leftovers {
     pub fn replay(bytes: &[u8], boot_id_now: &str) -> io::Result<Self> {
         let replayed = Leftovers::replay_all(bytes, boot_id_now)?;
         match replayed.damage {
-            Some(error) => Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+            Some(error) => Err(invalid(error)),
             None => Ok(replayed.leftovers),
         }
     }
@@ -106,17 +103,13 @@ impl Leftovers {
                         damage = Some(error);
                         break;
                     }
-                    Err(error) => return Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+                    Err(error) => return Err(invalid(error)),
                 };
 
             rest = remainder;
-            let record: Record = encoding::decode(body)
-                .map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+            let record: Record = encoding::decode(body).map_err(invalid)?;
             if !leftovers.has_records && !matches!(record, Record::Opened { .. }) {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the first record is missing",
-                ));
+                return Err(invalid("the first record is missing"));
             }
 
             leftovers.apply(record, boot_id_now);
@@ -144,13 +137,7 @@ impl Leftovers {
                 self.mark = (boot == boot_id_now).then_some(SupervisorMark(mark));
             }
             Record::Requested { fence, trial } => {
-                self.open.insert(
-                    fence,
-                    OpenTrial {
-                        trial,
-                        ..OpenTrial::default()
-                    },
-                );
+                self.open.insert(fence, OpenTrial::new(trial));
             }
             Record::Started(process) => {
                 self.open.entry(process.fence).or_default().process = Some(process);
@@ -192,16 +179,17 @@ impl Leftovers {
 
 /// Kills the groups of these processes, waits until they are gone, and returns their number.
 pub(super) fn kill_groups<'a>(processes: impl Iterator<Item = &'a RecordedProcess>) -> usize {
-    let deadline = Instant::now() + SWEEP_TIMEOUT;
     let killed: Vec<ProcessStat> = processes.flat_map(group_of).collect();
     for stat in killed.iter() {
         procfs::kill(stat.pid);
     }
 
-    while killed.iter().any(is_alive) && Instant::now() < deadline {
-        std::thread::sleep(Duration::from_millis(2));
-    }
+    wait_until(SWEEP_TIMEOUT, || !killed.iter().any(is_alive));
     killed.len()
+}
+
+fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, error)
 }
 
 fn is_alive(original: &ProcessStat) -> bool {

@@ -10,22 +10,15 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::{fmt, io};
 
-use dagmar_storage::files::{AtomicFile, Durability};
+use dagmar_storage::files::{AtomicFile, Durability, if_exists};
 use dagmar_types::envelope::{self, EnvelopeKind};
 
 use super::format::VERSION;
 
 /// The watermark file is damaged. The records themselves are intact.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the watermark file is corrupt")]
 pub struct DamagedWatermark;
-
-impl fmt::Display for DamagedWatermark {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("the watermark file is corrupt")
-    }
-}
-
-impl std::error::Error for DamagedWatermark {}
 
 /// The writer of the watermark.
 ///
@@ -69,10 +62,8 @@ impl Watermark {
 
 /// How many bytes at the start of the file `records` are known to be durable.
 pub fn synced_length(records: &Path) -> io::Result<u64> {
-    let bytes = match fs::read(watermark_path(records)) {
-        Ok(bytes) => bytes,
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(0),
-        Err(error) => return Err(error),
+    let Some(bytes) = if_exists(fs::read(watermark_path(records)))? else {
+        return Ok(0);
     };
 
     let damaged = || io::Error::new(io::ErrorKind::InvalidData, DamagedWatermark);

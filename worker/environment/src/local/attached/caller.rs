@@ -40,7 +40,7 @@ pub struct EndedCommand {
 impl CommandCaller {
     /// Makes this process the caller of the attached command in the run that it starts next.
     pub fn listen(streams: AttachedStreams) -> io::Result<CommandCaller> {
-        let number = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let number = getrandom::u64()?;
         let name = CALLER_SOCKET.get_or_init(|| format!("dagmar-command-{number:016x}"));
         let listener = UnixListener::bind_addr(&SocketAddr::from_abstract_name(name)?)?;
         let (sender, stand_in) = bounded(1);

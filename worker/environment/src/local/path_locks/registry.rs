@@ -8,6 +8,7 @@ use std::fs::{self, File, TryLockError};
 use std::io::{self, ErrorKind, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
+use dagmar_storage::files::if_exists;
 use rustix::fs::{Mode, OFlags};
 use serde::{Deserialize, Serialize};
 
@@ -62,19 +63,15 @@ impl<'a> Registry<'a> {
                 .extension()
                 .is_some_and(|extension| extension == EXTENSION)
             {
-                match read_or_remove_stale(&path) {
-                    Ok(claim) => claims.extend(claim),
-                    // Claims are released without the guard.
-                    Err(error) if error.kind() == ErrorKind::NotFound => {}
-                    Err(error) => return Err(error),
-                }
+                // Claims are released without the guard.
+                claims.extend(if_exists(read_or_remove_stale(&path))?.flatten());
             }
         }
         Ok(claims)
     }
 
     pub fn add(&self, claim: &Claim, worker: Option<&Path>) -> io::Result<PathLock> {
-        let name = getrandom::u64().map_err(|error| io::Error::other(error.to_string()))?;
+        let name = getrandom::u64()?;
         let path = self.directory.join(format!("{name:016x}.{EXTENSION}"));
         let file = open(&path, OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL)?;
         let mut lock = PathLock { path, file };
