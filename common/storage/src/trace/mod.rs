@@ -173,24 +173,32 @@ pub struct Write {
 }
 
 /// A reason why a step might give another result even though all inputs in its trace are unchanged.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode, thiserror::Error)]
 pub enum Doubt {
     /// The step updated a file that another step or process also wrote, or whose earlier content is
     /// unknown. An outdated trace has this for every updated file.
+    #[error("the step changed {0}, and may not be its only writer")]
     ModifiedInput(TracedPath),
     /// Another process changed an input while the step ran.
+    #[error("{0} changed while the step ran")]
     ChangedWhileRunning(TracedPath),
     /// The step read from a named pipe or a device.
+    #[error("the step used the pipe or device {0}")]
     ReadSpecialFile(TracedPath),
     /// The step wrote something that a later run cannot restore, such as a socket.
+    #[error("the step wrote {0}, which cannot be restored")]
     UnrestorableWrite(TracedPath),
     /// Some or all system calls were not observed.
+    #[error("the step could not be traced: {0}")]
     NotTraced(String),
     /// The attempt continued the work of another one, whose inputs the trace lacks.
+    #[error("the step continued from a checkpoint")]
     RestoredCheckpoint,
     /// A dynamic function has used the results of calls, whose inputs the trace lacks.
+    #[error("the function waited for tasks")]
     AwaitedCalls,
     /// The process wrote a file while it ran this attempt, and perhaps others too.
+    #[error("its process wrote {0}; with `concurrency`, write only to `dg.scratch()`")]
     ConcurrentWrite(TracedPath),
 }
 
@@ -399,28 +407,6 @@ impl FileState {
         match self {
             FileState::File { hash, .. } => Some(*hash),
             _ => None,
-        }
-    }
-}
-
-impl fmt::Display for Doubt {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Doubt::ModifiedInput(path) => {
-                write!(f, "the step changed {path}, and may not be its only writer")
-            }
-            Doubt::ChangedWhileRunning(path) => write!(f, "{path} changed while the step ran"),
-            Doubt::ReadSpecialFile(path) => write!(f, "the step used the pipe or device {path}"),
-            Doubt::UnrestorableWrite(path) => {
-                write!(f, "the step wrote {path}, which cannot be restored")
-            }
-            Doubt::NotTraced(reason) => write!(f, "the step could not be traced: {reason}"),
-            Doubt::RestoredCheckpoint => write!(f, "the step continued from a checkpoint"),
-            Doubt::ConcurrentWrite(path) => write!(
-                f,
-                "its process wrote {path}; with `concurrency`, write only to `dg.scratch()`"
-            ),
-            Doubt::AwaitedCalls => write!(f, "the function waited for tasks"),
         }
     }
 }
