@@ -460,7 +460,7 @@ fn identity(log: &OpenLog, jobs: Option<u32>) -> WorkerIdentity {
         namespaces: NamespaceSet::All,
         protocol_version: PROTOCOL_VERSION,
         resources: capacity.amounts,
-        lost_after: None,
+        ..WorkerIdentity::default()
     }
 }
 

@@ -283,6 +283,7 @@ fn worker_identity(
         lost_after: arguments.lost_after,
         enforcement: limits.enforcement(),
         namespaces: offer.namespaces,
+        ..WorkerIdentity::default()
     }
 }
 

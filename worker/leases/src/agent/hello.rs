@@ -14,27 +14,9 @@ use dagmar_types::usage::Enforcement;
 use super::Agent;
 use crate::io::{AgentOutput, DisconnectReason};
 
-/// The name and the capacity of a worker. While the daemon runs, only its number of GPUs changes.
-#[derive(Clone, Debug, Default)]
-pub struct WorkerIdentity {
-    pub worker: WorkerId,
-    pub incarnation: Incarnation,
-    pub name: String,
-    pub cpu_millis: u32,
-    /// Sorted by key.
-    pub labels: Vec<(String, String)>,
-    /// The version of the worker binary, for display.
-    pub binary_version: String,
-    pub enforcement: Enforcement,
-    /// The namespaces whose steps the worker runs.
-    pub namespaces: NamespaceSet,
-    /// The version of the lease messages that it speaks.
-    pub protocol_version: u32,
-    /// Resources besides CPUs, as `memory` in bytes; sorted by name.
-    pub resources: Vec<(String, u64)>,
-    /// The time without contact after which its leases end; None: the coordinator decides.
-    pub lost_after: Option<Span>,
-}
+/// The name and the capacity of a worker: a hello without its health and its leases. While the
+/// daemon runs, only its number of GPUs changes.
+pub type WorkerIdentity = Hello;
 
 impl Agent {
     /// Why this worker takes no leases; None if it is healthy.
@@ -43,22 +25,10 @@ impl Agent {
     }
 
     pub(super) fn hello(&self) -> Hello {
-        let identity = self.identity.clone();
         Hello {
-            worker: identity.worker,
-            incarnation: identity.incarnation,
-            name: identity.name,
-            cpu_millis: identity.cpu_millis,
-            labels: identity.labels,
-            binary_version: identity.binary_version,
-            enforcement: identity.enforcement,
-            namespaces: identity.namespaces.clone(),
-            protocol_version: identity.protocol_version,
-            resources: identity.resources,
-            lost_after: identity.lost_after,
             unhealthy_reason: self.unhealthy_reason().map(str::to_owned),
             held: self.fences(),
-            certificate: None,
+            ..self.identity.clone()
         }
     }
 
