@@ -6,6 +6,7 @@
 
 use std::ffi::OsStr;
 use std::fs::Metadata;
+use std::mem::take;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -66,20 +67,12 @@ pub struct Observed {
     pub uses: Vec<(FileUse, UseTiming)>,
     pub connections: Vec<String>,
     pub doubts: Vec<Doubt>,
-    /// The parameters that the step has announced.
-    pub values: SortedSet<String>,
-    pub saw_all_values: bool,
-    /// The patterns of artifacts that it has announced.
-    pub artifacts: SortedSet<String>,
-    /// The tasks and pipelines that it has called.
-    pub called: SortedSet<String>,
-    /// When its process started, which may have served other attempts before.
-    pub started_at: Option<WallTime>,
+    /// What the step has announced, and when its process started, which may have served other
+    /// attempts before. The accesses, the connections and the gap have been taken out.
+    pub report: Report,
     /// The private files that the step has opened for reading, such as `$DAGMAR_PARAMETERS`.
     pub private_reads: Vec<PathBuf>,
     pub side_files: SideFiles,
-    /// The memory of the report from which this was made.
-    pub charge: Charge,
 }
 
 /// Hashes the files of a report. Call it with the step's rights, before anything else changes its
@@ -101,23 +94,17 @@ pub fn observe(
         .sockets
         .iter()
         .filter(|path| !layout.is_private(path.as_path()));
+    let sockets = sockets.map(|socket| socket.to_string());
     let mut observed = Observed {
-        connections: report
-            .connections
+        connections: take(&mut report.connections)
             .into_iter()
-            .chain(sockets.map(|socket| socket.to_string()))
+            .chain(sockets)
             .collect(),
-        doubts: report.gap.into_iter().map(Doubt::NotTraced).collect(),
-        values: report.values,
-        saw_all_values: report.saw_all_values,
-        artifacts: report.artifacts,
-        called: report.called,
-        started_at: report.started_at,
+        doubts: Vec::from_iter(report.gap.take().map(Doubt::NotTraced)),
         side_files: SideFiles::extract(&mut report.accesses, layout),
-        charge: report.charge,
         ..Observed::default()
     };
-    let mut accesses = observed.select_accesses(report.accesses, layout);
+    let mut accesses = observed.select_accesses(take(&mut report.accesses), layout);
     bytecode::remove_derived(&mut accesses, &layout.project);
     hard_links::add_earlier_hashes(&mut accesses, hashes);
 
@@ -143,6 +130,7 @@ pub fn observe(
     }
 
     let mut observed = observer.observed;
+    observed.report = report;
     observed.inputs.sort();
     observed.writes.sort_by(|a, b| a.path.cmp(&b.path));
     observed.preconditions.sort_by(|a, b| a.path.cmp(&b.path));

@@ -12,6 +12,7 @@ use dagmar_storage::hash_memo::{FileStamp, HashMemo};
 use dagmar_storage::trace::{
     EntryName, FileHashes, FileState, Input, Observation, Precondition, Prior,
 };
+use dagmar_tracer::report::Report;
 use dagmar_tracer::{Layout, Observed, observe};
 use dagmar_types::ids::Digest;
 use dagmar_types::time::WallTime;
@@ -1145,8 +1146,8 @@ os.stat('d/m.py'); announce('module/' + 64 * '0' + os.path.abspath('d/m.py'))";
         summary(&observed),
         "counted: absent, d: [a.dist-info], d/m.py: module"
     );
-    assert!(observed.saw_all_values);
-    assert_eq!(Vec::from_iter(observed.values), ["n"]);
+    assert!(observed.report.saw_all_values);
+    assert_eq!(Vec::from_iter(observed.report.values), ["n"]);
 }
 
 fn items_inherit_announcements_and_connections() {
@@ -1159,20 +1160,24 @@ read('own/parameters')";
 
     let Observed {
         connections,
+        private_reads,
+        report,
+        ..
+    } = &items[1];
+    let Report {
         values,
         called,
         artifacts,
-        private_reads,
         started_at,
         ..
-    } = &items[1];
+    } = report;
     assert_eq!(*connections, ["127.0.0.1:1"]);
     assert_eq!(
         Vec::from_iter(values.iter().chain(called).chain(artifacts)),
         ["n", "fit", "a/*"]
     );
     assert!(private_reads.is_empty());
-    assert_eq!(*started_at, Some(items[0].started_at.unwrap()));
+    assert_eq!(*started_at, Some(items[0].report.started_at.unwrap()));
 }
 
 fn the_command_gets_descriptors_and_signals() {

@@ -305,6 +305,7 @@ impl<'a> Trial<'a> {
         }
 
         let observed_patterns = observed
+            .report
             .artifacts
             .iter()
             .filter(|pattern| parse_pattern(pattern).is_ok());
@@ -330,8 +331,9 @@ impl<'a> Trial<'a> {
         };
 
         // If the step could read any parameter unobserved, as from a variable, all of them count.
-        let sees_all =
-            gets_variables(task) || observed.saw_all_values || has_read(ParameterFile::Parameters);
+        let sees_all = gets_variables(task)
+            || observed.report.saw_all_values
+            || has_read(ParameterFile::Parameters);
         let lists = parameters::map_scope(scope, &name.maps)
             .map(|map| parameters::lists(map, &name.maps))
             .unwrap_or_default();
@@ -344,6 +346,7 @@ impl<'a> Trial<'a> {
         let mut names: SortedSet<&str> = env.map(|placeholder| placeholder.name()).collect();
         names.extend(
             observed
+                .report
                 .values
                 .iter()
                 .chain(&requests.parameters)

@@ -28,6 +28,7 @@ use dagmar_storage::trace::{
 use dagmar_storage::tree::BlobSink;
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::sync::lock;
+use dagmar_tracer::report::Report;
 use dagmar_tracer::{IgnoreRules, Layout, Observed, SideFiles};
 use dagmar_types::cache_status::CacheStatus;
 use dagmar_types::code_fingerprint::EntryPoints;
@@ -315,7 +316,7 @@ impl Recorder<'_> {
         let has_succeeded = outcome.status == TrialStatus::Succeeded;
         // For `ttl`, a result is as old as its process: a resident process may still use what a
         // server told it before this attempt.
-        let process_started_at = observed.started_at.unwrap_or(outcome.started_at);
+        let process_started_at = observed.report.started_at.unwrap_or(outcome.started_at);
         let started_at = process_started_at.min(outcome.started_at);
 
         // Complete the key with what the step has turned out to use.
@@ -411,7 +412,7 @@ impl Recorder<'_> {
             uses: observed.uses.into_iter().map(|(used, _)| used).collect(),
             connections: observed.connections,
             doubts: observed.doubts,
-            charge: observed.charge,
+            charge: observed.report.charge,
             ..Trace::default()
         };
         // The tracer cannot tell which of the items in a process has written a file.
@@ -430,7 +431,7 @@ impl Recorder<'_> {
         if self.attempt.may_have_awaited_calls() {
             trace.doubts.insert(0, Doubt::AwaitedCalls);
         }
-        trace.code = self.code(&trace.inputs, observed.called);
+        trace.code = self.code(&trace.inputs, observed.report.called);
         let worker_paths = self.trial.workspaces.worker_paths();
         worker_paths.make_portable(&mut trace);
         trace
@@ -862,7 +863,10 @@ fn not_traced(reason: impl Into<String>) -> Observed {
     let doubts = vec![Doubt::NotTraced(reason.into())];
     Observed {
         doubts,
-        saw_all_values: true,
+        report: Report {
+            saw_all_values: true,
+            ..Report::default()
+        },
         ..Observed::default()
     }
 }

@@ -261,9 +261,10 @@ fn a_function_is_keyed_on_the_values_that_it_asks_for() {
         differences(&a, &b)
     };
 
-    let asks_for = |name: &str| Observed {
-        values: [name.to_owned()].into(),
-        ..Default::default()
+    let asks_for = |name: &str| {
+        let mut observed = Observed::default();
+        observed.report.values.insert(name.to_owned());
+        observed
     };
     assert_eq!(changes(&asks_for("x")), [""; 0]);
     assert_eq!(changes(&asks_for("z")), ["parameter z"]);
