@@ -131,20 +131,20 @@ impl WaitObserver {
 
     fn read_reports(&self, accepts_owner: impl Fn(u32) -> bool) -> io::Result<Vec<WaitReport>> {
         let mut others = Vec::new();
-        for file in self.files.of_other_runs(accepts_owner)? {
-            let Ok(mut report) = decode::<WaitReport>(&file.content) else {
+        for (owner, content) in self.files.of_other_runs(accepts_owner)? {
+            let Ok(mut report) = decode::<WaitReport>(&content) else {
                 continue;
             };
-            let is_trusted = self.may_take_locks(file.owner);
+            let is_trusted = self.may_take_locks(owner);
             // Anybody can write a report, but must not block this directory by claiming its locks.
             if report.directory == self.report.directory && !is_trusted {
-                report.directory = format!("of user {}", file.owner);
+                report.directory = format!("of user {owner}");
             }
             for step in &mut report.steps {
                 step.name = sanitize(&step.name);
                 // A report can name any step, but it cannot hide who has written it.
                 if !is_trusted {
-                    step.name = format!("{} (of user {})", step.name, file.owner);
+                    step.name = format!("{} (of user {owner})", step.name);
                 }
             }
             others.push(report);

@@ -215,7 +215,7 @@ impl TestProject {
             Ok(cwd) => cwd.starts_with(&self.dir),
             Err(error) if error.kind() == ErrorKind::PermissionDenied => {
                 ProjectMark::of_process(pid) == Some(self.mark)
-                    && procfs::stat(pid).is_some_and(|process| !process.zombie)
+                    && procfs::stat(pid).is_some_and(|process| !process.is_zombie())
             }
             Err(_) => false,
         }

@@ -156,30 +156,24 @@ impl WorkerDriver {
         tenants: DaemonTenants,
         wake: impl Fn() + Send + Sync + 'static,
     ) -> Result<WorkerDriver, Error> {
-        let DaemonTenants {
-            unconfined,
-            source,
-            existing,
-            adoption_timeout,
-            preemption,
-        } = tenants;
+        let (unconfined, source) = (tenants.unconfined, tenants.source);
         let to_error = |error| TenantError::Start(error).describe(&TenantId::Unconfined);
         let mut driver = WorkerDriver::new(identity, &unconfined.config.root, Arc::new(wake))
             .map_err(to_error)?;
-        driver.host.preemption = preemption;
+        driver.host.preemption = tenants.preemption;
         driver.source = Some(source.clone());
 
         driver
             .add_tenant(TenantId::Unconfined, Phase::Adopting, || Ok(unconfined))
             .map_err(to_error)?;
-        for namespace in existing {
+        for namespace in tenants.existing {
             let id = TenantId::Confined(namespace);
             driver
                 .add_from_source(&id, Phase::Adopting)
                 .map_err(|error| error.describe(&id))?;
         }
 
-        driver.await_adoption(Some(Instant::now() + adoption_timeout));
+        driver.await_adoption(Some(Instant::now() + tenants.adoption_timeout));
         if let Some((id, failure)) = driver.failure.take() {
             return Err(failure.describe(&id));
         }
@@ -529,9 +523,8 @@ impl WorkerDriver {
         }
     }
 
-    fn handle_reports(&mut self, batch: ReportBatch) {
-        let id = batch.tenant;
-        for report in batch.reports {
+    fn handle_reports(&mut self, (id, reports): ReportBatch) {
+        for report in reports {
             let Some(tenant) = self.tenants.get_mut(&id) else {
                 return;
             };

@@ -46,7 +46,7 @@ impl CgroupParents {
         for child in children(&self.pids).chain(children(&self.memory)) {
             let name = child.file_name().and_then(OsStr::to_str);
             let supervisor = name.and_then(|name| name.split_once('-')?.0.parse().ok());
-            if supervisor.is_some_and(|pid| procfs::stat(pid).is_none_or(|stat| stat.zombie)) {
+            if supervisor.is_some_and(|pid| procfs::stat(pid).is_none_or(|stat| stat.is_zombie())) {
                 remove(&child);
             }
         }

@@ -233,7 +233,7 @@ impl Supervisor {
                     || stat.group == group
                     || in_cgroup.contains(&stat.pid)
                     || self.fence_of(stat.pid) == Some(fence);
-                is_member && !stat.zombie
+                is_member && !stat.is_zombie()
             }));
         }
         survivors

@@ -145,7 +145,8 @@ impl GuardedTrial {
         let mut found_any = false;
         if let Some(Leader { pid, start_ticks }) = self.leader
             && let Some(group) = procfs::to_pid(pid)
-            && procfs::stat(pid).is_some_and(|stat| stat.start_ticks == start_ticks && !stat.zombie)
+            && procfs::stat(pid)
+                .is_some_and(|stat| stat.start_ticks == start_ticks && !stat.is_zombie())
         {
             found_any = true;
             let _ = rustix::process::kill_process_group(group, Signal::KILL);

@@ -2,7 +2,7 @@
 
 use crate::event_loop::Supervisor;
 use crate::limits::{USAGE_REPORT_INTERVAL_US, USAGE_WINDOW_MIN_US};
-use crate::protocol::{CurrentUsage, Event, TaskUsage};
+use crate::protocol::{CurrentUsage, Event};
 
 /// What the processes of a task used when they were last sampled. A resident process keeps it from
 /// task to task.
@@ -94,8 +94,7 @@ impl Supervisor {
             let served = self.item_indices(process_index);
             for task_index in served.into_iter().chain([process_index]) {
                 if let Some(task) = self.tasks.get(task_index).filter(|task| !task.is_idle) {
-                    let fence = task.fence;
-                    tasks.push(TaskUsage { fence, usage });
+                    tasks.push((task.fence, usage));
                 }
             }
         }

@@ -27,12 +27,17 @@ pub struct ProcessStat {
     pub start_ticks: u64,
     /// A letter, as in `ps`.
     pub(crate) state: u8,
-    pub zombie: bool,
     pub(crate) threads: u32,
     /// Its CPU time, with that of the children that it has waited for.
     pub(crate) cpu_us: u64,
     /// The same without its children.
     pub(crate) own_cpu_us: u64,
+}
+
+impl ProcessStat {
+    pub fn is_zombie(&self) -> bool {
+        matches!(self.state, b'Z' | b'X')
+    }
 }
 
 /// Makes the OOM killer prefer a process and its future children to all that are not marked.
@@ -77,7 +82,6 @@ pub fn stat(pid: u32) -> Option<ProcessStat> {
         session,
         start_ticks,
         state,
-        zombie: matches!(state, b'Z' | b'X'),
         threads,
         cpu_us,
         own_cpu_us,
@@ -364,7 +368,7 @@ mod tests {
             .unwrap();
         let info = stat(child.id()).unwrap();
         assert_eq!(info.parent, std::process::id());
-        assert!(!info.zombie);
+        assert!(!info.is_zombie());
         assert_eq!(info.threads, 1);
 
         let start = stat(child.id()).map(|later| later.start_ticks);

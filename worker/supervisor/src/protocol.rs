@@ -292,12 +292,6 @@ pub struct CurrentUsage {
     pub memory: u64,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct TaskUsage {
-    pub fence: u64,
-    pub usage: CurrentUsage,
-}
-
 /// A message from the supervisor.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, BorrowDecode)]
 pub enum Event<'a> {
@@ -346,7 +340,8 @@ pub enum Event<'a> {
     /// Sent every few seconds while tasks run. `total` includes the tasks that have ended since.
     Usage {
         total: CurrentUsage,
-        tasks: Vec<TaskUsage>,
+        /// By fence.
+        tasks: Vec<(u64, CurrentUsage)>,
     },
     /// The processes of a task and their stacks, for people to read. Secrets are masked.
     Stacks {

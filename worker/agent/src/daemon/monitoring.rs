@@ -49,22 +49,14 @@ impl Monitor {
     }
 
     pub fn update(&self, observation: Observation) {
-        let Observation {
-            is_connected,
-            disk_fault,
-            command_fault,
-            host_fault,
-            upload_fault,
-            leases,
-        } = observation;
         let error = |code, reason: Option<String>| reason.map(|reason| Error::new(code, reason));
-        let disconnection = (!is_connected).then(|| COORDINATOR.problem.to_owned());
+        let disconnection = (!observation.is_connected).then(|| COORDINATOR.problem.to_owned());
         let results = vec![
             COORDINATOR.with_error(error(Code::Unreachable, disconnection)),
-            DISK.with_error(error(Code::Storage, disk_fault)),
-            COMMAND.with_error(error(Code::Busy, command_fault)),
-            PROCESSES.with_error(error(Code::Busy, host_fault)),
-            UPLOADS.with_error(error(Code::Unreachable, upload_fault)),
+            DISK.with_error(error(Code::Storage, observation.disk_fault)),
+            COMMAND.with_error(error(Code::Busy, observation.command_fault)),
+            PROCESSES.with_error(error(Code::Busy, observation.host_fault)),
+            UPLOADS.with_error(error(Code::Unreachable, observation.upload_fault)),
         ];
         self.health.update(clock::boot(), results);
         for (state, label) in [
@@ -72,7 +64,8 @@ impl Monitor {
             (LeaseState::Running, "running"),
             (LeaseState::Finished, "finished"),
         ] {
-            let count = leases.iter().filter(|lease| lease.state == state).count();
+            let leases = observation.leases.iter();
+            let count = leases.filter(|lease| lease.state == state).count();
             gauge!(STEPS, "state" => label).set(count as f64);
         }
     }

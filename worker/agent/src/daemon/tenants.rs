@@ -71,56 +71,7 @@ pub struct Tenants {
 }
 
 impl TenantSource for Tenants {
-    fn prepare(&self, tenant: &TenantId) -> Result<TenantParts, Error> {
-        self.set_up(tenant)
-    }
-
-    fn directory(&self, tenant: &TenantId) -> PathBuf {
-        directory(&self.data_dir, tenant)
-    }
-
-    fn cache_bytes_max(&self) -> u64 {
-        self.arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT)
-    }
-}
-
-impl Tenants {
-    /// Starts all tenants that an earlier daemon had. Others start with their first trial.
-    pub fn start_driver(
-        self,
-        identity: WorkerIdentity,
-        unconfined: TenantParts,
-        preemption: Option<Arc<Preemption>>,
-    ) -> Result<WorkerDriver, Error> {
-        let existing = existing(&self.data_dir);
-        if !self.users.can_separate()
-            && let Some(other) = existing
-                .iter()
-                .find(|namespace| !identity.namespaces.contains(namespace))
-        {
-            let data_dir = self.data_dir.display();
-            let message = format!("{data_dir} has the files of the namespace `{other}`");
-            return Err(Error::new(Code::Usage, message)
-                .with_detail("steps run as the worker's user, and could read them")
-                .with_help(format!(
-                    "--namespace {other}    or another --data directory"
-                )));
-        }
-
-        let events = self.events.clone();
-        // Sending fails only when the daemon has left its event loop, and needs no more wakeups.
-        let wake = move || events.send(DaemonEvent::Wake).unwrap_or_default();
-        let tenants = DaemonTenants {
-            unconfined,
-            source: Arc::new(self),
-            existing,
-            adoption_timeout: TENANT_STALLED_AFTER.as_std(),
-            preemption,
-        };
-        WorkerDriver::start_daemon(identity, tenants, wake)
-    }
-
-    fn set_up(&self, id: &TenantId) -> Result<TenantParts, Error> {
+    fn prepare(&self, id: &TenantId) -> Result<TenantParts, Error> {
         let arguments = &self.arguments;
         let namespace = id.namespace();
         let root = directory(&self.data_dir, id);
@@ -181,6 +132,51 @@ impl Tenants {
             stages,
             broker,
         })
+    }
+
+    fn directory(&self, tenant: &TenantId) -> PathBuf {
+        directory(&self.data_dir, tenant)
+    }
+
+    fn cache_bytes_max(&self) -> u64 {
+        self.arguments.cache_size.unwrap_or(CACHE_BYTES_DEFAULT)
+    }
+}
+
+impl Tenants {
+    /// Starts all tenants that an earlier daemon had. Others start with their first trial.
+    pub fn start_driver(
+        self,
+        identity: WorkerIdentity,
+        unconfined: TenantParts,
+        preemption: Option<Arc<Preemption>>,
+    ) -> Result<WorkerDriver, Error> {
+        let existing = existing(&self.data_dir);
+        if !self.users.can_separate()
+            && let Some(other) = existing
+                .iter()
+                .find(|namespace| !identity.namespaces.contains(namespace))
+        {
+            let data_dir = self.data_dir.display();
+            let message = format!("{data_dir} has the files of the namespace `{other}`");
+            return Err(Error::new(Code::Usage, message)
+                .with_detail("steps run as the worker's user, and could read them")
+                .with_help(format!(
+                    "--namespace {other}    or another --data directory"
+                )));
+        }
+
+        let events = self.events.clone();
+        // Sending fails only when the daemon has left its event loop, and needs no more wakeups.
+        let wake = move || events.send(DaemonEvent::Wake).unwrap_or_default();
+        let tenants = DaemonTenants {
+            unconfined,
+            source: Arc::new(self),
+            existing,
+            adoption_timeout: TENANT_STALLED_AFTER.as_std(),
+            preemption,
+        };
+        WorkerDriver::start_daemon(identity, tenants, wake)
     }
 
     fn host_address(&self) -> HostAddress {

@@ -65,11 +65,8 @@ pub(super) struct Host {
     pub(crate) wake: Arc<dyn Fn() + Send + Sync>,
 }
 
-/// Reports that the driver reads together.
-pub(super) struct ReportBatch {
-    pub(crate) tenant: TenantId,
-    pub(crate) reports: Vec<Report>,
-}
+/// Reports of a tenant that the driver reads together.
+pub(super) type ReportBatch = (TenantId, Vec<Report>);
 
 /// A tenant that has not started yet.
 pub struct TenantParts {
@@ -89,7 +86,7 @@ struct Tenant {
     _broker: Option<Broker>,
     /// Reports from the supervisor's listener.
     trial_reports: Receiver<Vec<TrialReport>>,
-    report_sender: ReportSender,
+    report_sender: Sender<Vec<TrialReport>>,
     needs_supervisor: bool,
     /// Events for the agent, which the stages have yet to see.
     inputs: Vec<AgentInput>,
@@ -116,13 +113,6 @@ struct Reported {
     holdings: Option<Holdings>,
     fault: Option<String>,
     transfer_stall: Option<String>,
-}
-
-/// The channel from the listener thread to the tenant.
-#[derive(Clone)]
-struct ReportSender {
-    reports: Sender<Vec<TrialReport>>,
-    mailbox: Arc<Mailbox>,
 }
 
 /// The requests of one turn to the executor, in batches.
@@ -165,11 +155,7 @@ pub(super) fn spawn(
 impl Host {
     pub fn report(&self, tenant: TenantId, reports: Vec<Report>) {
         // Sending fails only after the driver was dropped; the reports are then of no use.
-        if self
-            .report_batches
-            .send(ReportBatch { tenant, reports })
-            .is_ok()
-        {
+        if self.report_batches.send((tenant, reports)).is_ok() {
             (self.wake)();
         }
     }
@@ -207,23 +193,14 @@ impl Tenant {
         host: Host,
         mailbox: Arc<Mailbox>,
     ) -> io::Result<Tenant> {
-        let TenantParts {
-            mut config,
-            mut stages,
-            broker,
-            ..
-        } = parts;
+        let (mut config, mut stages) = (parts.config, parts.stages);
         complete_config(&mut config, &stages, &host, &id);
         stages.set_environment(config.secret_variables());
         let bell = mailbox.clone();
         stages.set_wake(move || bell.ring());
 
-        let (sender, trial_reports) = unbounded();
-        let report_sender = ReportSender {
-            reports: sender,
-            mailbox: mailbox.clone(),
-        };
-        let listener = report_sender.clone().listener();
+        let (report_sender, trial_reports) = unbounded();
+        let listener = listener(report_sender.clone(), mailbox.clone());
         let logs = host.logs.clone();
         let mut runner =
             TrialRunner::adopt_or_start(logs, &config, host.cpu_millis, &stages, listener)?;
@@ -237,7 +214,7 @@ impl Tenant {
         });
 
         // The broker starts only after adoption, or it would refuse the adopted attempts.
-        if let Some(broker) = &broker {
+        if let Some(broker) = &parts.broker {
             let limits = config.limits.clone().unwrap_or_default();
             broker.serve(stages.attempts(), limits, config.gpu_claims.clone())?;
         }
@@ -252,7 +229,7 @@ impl Tenant {
             config,
             runner,
             stages,
-            _broker: broker,
+            _broker: parts.broker,
             trial_reports,
             report_sender,
             needs_supervisor: false,
@@ -687,7 +664,7 @@ impl Tenant {
             self.inputs.push(AgentInput::ProcessStopped { fence });
         }
 
-        let listener = self.report_sender.clone().listener();
+        let listener = listener(self.report_sender.clone(), self.mailbox.clone());
         let logs = self.host.logs.clone();
         match TrialRunner::with_logs(logs, &self.config, self.host.cpu_millis, listener) {
             Ok(runner) => {
@@ -924,13 +901,15 @@ impl Tenant {
     }
 }
 
-impl ReportSender {
-    fn listener(self) -> impl FnMut(Vec<TrialReport>) + Send + 'static {
-        move |reports| {
-            // Sending fails only after the tenant has ended; the reports are then of no use.
-            if self.reports.send(reports).is_ok() {
-                self.mailbox.ring();
-            }
+/// Passes reports from the thread of the supervisor's listener to the tenant.
+fn listener(
+    sender: Sender<Vec<TrialReport>>,
+    mailbox: Arc<Mailbox>,
+) -> impl FnMut(Vec<TrialReport>) {
+    move |reports| {
+        // Sending fails only after the tenant has ended; the reports are then of no use.
+        if sender.send(reports).is_ok() {
+            mailbox.ring();
         }
     }
 }
@@ -948,14 +927,8 @@ fn to_agent_input(report: TrialReport) -> Option<AgentInput> {
             at: started.started_at,
         }),
         TrialReport::Finished(outcome) => Some(AgentInput::ProcessEnded(outcome)),
-        TrialReport::Returned {
-            fence,
-            started: true,
-        } => Some(AgentInput::ProcessStopped { fence }),
-        TrialReport::Returned {
-            fence,
-            started: false,
-        } => Some(AgentInput::ProcessNotStarted { fence }),
+        TrialReport::Killed(fence) => Some(AgentInput::ProcessStopped { fence }),
+        TrialReport::NotStarted(fence) => Some(AgentInput::ProcessNotStarted { fence }),
         TrialReport::StagingFailed { fence, reason } => {
             Some(AgentInput::StagingFailed { fence, reason })
         }

@@ -20,25 +20,11 @@ impl Executor for ContainerExecutor {
 }
 
 fn spec_for(launch: TaskLaunch<'_>) -> ContainerSpec {
-    let TaskLaunch {
-        task,
-        project,
-        python,
-        limits,
-        gpus,
-        init,
-        is_traced,
-        extra_mounts,
-        ..
-    } = launch;
-    let recorded = task
-        .environment
-        .env
-        .iter()
-        .find(|(name, _)| name == PINNED_IMAGE_VARIABLE);
+    let (task, project, python) = (launch.task, launch.project, launch.python);
+    let recorded = task.environment.variable(PINNED_IMAGE_VARIABLE);
     ContainerSpec {
         image: task.environment.container.clone().unwrap_or_default(),
-        recorded_image: recorded.map(|(_, digest)| digest.clone()),
+        recorded_image: recorded.map(str::to_owned),
         project: project.to_owned(),
         working_dir: task_directory(task, project),
         hidden: hidden_paths(task, project),
@@ -46,12 +32,12 @@ fn spec_for(launch: TaskLaunch<'_>) -> ContainerSpec {
         library_source: python
             .library_to_mount()
             .unwrap_or_else(|_| python.library().to_owned()),
-        gpus: gpus.to_vec(),
+        gpus: launch.gpus.to_vec(),
         tools: None,
-        init: init.cloned(),
-        extra_mounts: extra_mounts.to_vec(),
-        is_traced: is_traced && init.is_some(),
+        init: launch.init.cloned(),
+        extra_mounts: launch.extra_mounts.to_vec(),
+        is_traced: launch.is_traced && launch.init.is_some(),
         variables: variables::declared_by(task),
-        limits: ContainerLimits::new(task, limits),
+        limits: ContainerLimits::new(task, launch.limits),
     }
 }

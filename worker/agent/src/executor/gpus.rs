@@ -612,9 +612,8 @@ impl GpuAllocator {
 
     /// Adds the variables that name the GPUs of a trial, except those that its step sets.
     pub fn add_variables(&self, start: &StartTrial, additions: &mut Variables) {
-        let declared = &start.task.environment.env;
         let mut set = |variable: &str, value: &str| {
-            if !declared.iter().any(|(name, _)| name == variable) {
+            if start.task.environment.variable(variable).is_none() {
                 additions.set(variable, value.as_bytes());
             }
         };

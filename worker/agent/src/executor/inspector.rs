@@ -15,7 +15,7 @@ use dagmar_files::logs::usage_curve::UsageCurve;
 use dagmar_files::logs::{LogStream, LogText};
 use dagmar_proto::convert::duration;
 use dagmar_proto::v1;
-use dagmar_supervisor::protocol::{CurrentUsage, Request, RequestBatch, TaskUsage};
+use dagmar_supervisor::protocol::{CurrentUsage, Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 use dagmar_types::graph::{MEMORY, Task, amount_of};
 use dagmar_types::ids::Fence;
@@ -178,7 +178,7 @@ impl Inspector {
         &self,
         supervisor_pid: u32,
         total: CurrentUsage,
-        tasks: &[TaskUsage],
+        tasks: &[(u64, CurrentUsage)],
         logs: &LogStore,
     ) {
         let now = clock::wall();
@@ -189,7 +189,7 @@ impl Inspector {
         }
 
         let mut curves = Vec::new();
-        for TaskUsage { fence, usage } in tasks {
+        for (fence, usage) in tasks {
             // A plugin may run its step anywhere, and only its own process was measured.
             if let Some(attempt) = state.attempts.get_mut(&Fence(*fence))
                 && attempt.task.environment.executor.is_none()

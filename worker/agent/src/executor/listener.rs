@@ -19,7 +19,7 @@ use dagmar_files::{EndedTrial, names_data};
 use dagmar_supervisor::launcher;
 use dagmar_supervisor::protocol::{
     self, CurrentUsage, Event, ExitCause, Exited, ListedTask, ProcessExit, SpawnStage, Started,
-    TaskUsage, Usage,
+    Usage,
 };
 use dagmar_supervisor::time_limit::load_limit_us;
 use dagmar_types::code_identity;
@@ -193,12 +193,12 @@ impl Listener {
         }
     }
 
-    fn on_usage(&self, total: CurrentUsage, mut tasks: Vec<TaskUsage>) {
+    fn on_usage(&self, total: CurrentUsage, mut tasks: Vec<(u64, CurrentUsage)>) {
         let shared = &self.shared;
         // The inspector also has the attempts of other tenants, for which this supervisor cannot
         // speak.
         let trials = shared.trials();
-        tasks.retain(|task| trials.running.contains_key(&Fence(task.fence)));
+        tasks.retain(|(fence, _)| trials.running.contains_key(&Fence(*fence)));
         drop(trials);
         let pid = shared.supervisor_pid.get().copied().unwrap_or_default();
         shared.inspector.add_usage(pid, total, &tasks, &shared.logs);
@@ -231,12 +231,7 @@ impl Listener {
         let gpus = trials.gpus.meter(fence, started.pid, at);
         let inspector = &self.shared.inspector;
         inspector.begin(fence, &task, started.pid, at, gpus);
-        let process = RecordedProcess {
-            fence,
-            pid: started.pid,
-            boot_us: started.boot_us,
-        };
-        trials.records.started(process);
+        trials.records.started(started.into());
         self.reports.push(TrialReport::Started(StartedTrial {
             fence,
             started_at: at,
@@ -270,10 +265,7 @@ impl Listener {
             if running.task.is_traced() {
                 outputs::remove_report(&running.output);
             }
-            self.reports.push(TrialReport::Returned {
-                fence,
-                started: true,
-            });
+            self.reports.push(TrialReport::Killed(fence));
             return;
         };
 
@@ -507,10 +499,7 @@ impl Listener {
         if is_host_fault(error) {
             running.remove_outputs();
             warn!("{text}; retrying the step");
-            self.reports.push(TrialReport::Returned {
-                fence,
-                started: false,
-            });
+            self.reports.push(TrialReport::NotStarted(fence));
         } else {
             let outcome = spawn_failure_outcome(fence, &text, errno);
             self.reports.push(TrialReport::Finished(outcome));
@@ -528,7 +517,7 @@ impl Listener {
         debug!(%fence, started, "returning a step to the queue");
         self.close_log(fence);
         if running.is_some() {
-            self.reports.push(TrialReport::Returned { fence, started });
+            self.reports.push(TrialReport::returned(fence, started));
         }
     }
 
@@ -561,10 +550,7 @@ impl Listener {
             self.close_log(fence);
             // Its start event may be lost, so the trial counts as started, unless the supervisor
             // itself never came up, as on a host that has run out of processes.
-            self.reports.push(TrialReport::Returned {
-                fence,
-                started: was_ready,
-            });
+            self.reports.push(TrialReport::returned(fence, was_ready));
         }
 
         if !expected {

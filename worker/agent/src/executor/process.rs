@@ -43,7 +43,7 @@ use dagmar_environment::task::secrets::TaskSecrets;
 use dagmar_environment::task::variables::{
     CONCURRENCY, EDITABLE_ROOT, SHORT_CALLS, TRACE_REPORT, TRACED,
 };
-use dagmar_environment::task::warm_start::{ForkContext, ServerTracing, StepKey};
+use dagmar_environment::task::warm_start::{ForkContext, StepKey};
 use dagmar_environment::task::{exported_variables, outputs, ranks, secrets};
 use dagmar_files::logs::metrics::MetricFile;
 use dagmar_files::logs::segments::LogStore;
@@ -403,7 +403,7 @@ impl TrialRunner {
 
         // The command line of a container names its GPUs.
         self.allocate(trials, start)
-            .map_err(|error| StartRefusal::no_gpus(fence, &error))?;
+            .map_err(|error| StartRefusal::no_gpus(&error))?;
         let plan = self.plan_spawn(trials, start, command, workspace.as_ref())?;
         let (secrets, masks) = self.resolve_secrets(&plan)?;
         let reservation = self.reserve(&plan)?;
@@ -466,9 +466,7 @@ impl TrialRunner {
             .config
             .containers
             .select(&start.task)
-            .map_err(|error| {
-                StartRefusal::permanent(start.fence, single_line(&error), Errno::INVAL)
-            })?;
+            .map_err(|error| StartRefusal::permanent(single_line(&error), Errno::INVAL))?;
         let tracer_report = self.prepare_tracer_report(trials, start);
         let line =
             self.command_line_for(start, command, workspace, &access, tracer_report.as_deref())?;
@@ -490,7 +488,7 @@ impl TrialRunner {
         let roots = [plan.project, &self.config.directory];
         let secret_cache = self.config.secret_caches.for_trial(start);
         let secrets = secrets::look_up(&start.task, &self.environment, &secret_cache, roots)
-            .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::NOKEY))?;
+            .map_err(|error| StartRefusal::permanent(error, Errno::NOKEY))?;
 
         // The memory is freed when other trials end, so this is no failure of the step.
         if !self.config.secret_caches.has_room_for_masks(&secrets) {
@@ -500,7 +498,7 @@ impl TrialRunner {
             .config
             .secret_caches
             .masks(&secrets)
-            .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::TOOBIG))?;
+            .map_err(|error| StartRefusal::permanent(error, Errno::TOOBIG))?;
         Ok((secrets, masks))
     }
 
@@ -560,7 +558,7 @@ impl TrialRunner {
         let mut environment = trials
             .environments
             .prepare(start, plan.line.collects_exports, &variables, pending)
-            .map_err(|error| StartRefusal::parameters_failed(start.fence, &error))?;
+            .map_err(|error| StartRefusal::parameters_failed(&error))?;
 
         let additions = &mut environment.additions;
         // Values from `pass_env`, such as `LD_PRELOAD`, must affect only the command, and not our
@@ -605,12 +603,8 @@ impl TrialRunner {
             return None;
         }
 
-        let tracing = plan.tracer_report.is_some().then_some(ServerTracing {
-            argument: dagmar_tracer::fork_server::ARGUMENT,
-            environments: &trials.environments,
-        });
         let context = ForkContext {
-            tracing,
+            tracing: plan.tracer_report.as_ref().map(|_| &trials.environments),
             python: &self.python,
             environment: plan.line.virtual_env.as_ref(),
             project: plan.project,
@@ -720,10 +714,10 @@ impl TrialRunner {
             is_traced: report.is_some(),
             extra_mounts: &access.mounts,
         };
-        let environment = environment
-            .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::INVAL))?;
+        let environment =
+            environment.map_err(|error| StartRefusal::permanent(error, Errno::INVAL))?;
         run_as::impersonate(|| command_line(command, launch, environment, terminal, report))
-            .map_err(|error| StartRefusal::permanent(start.fence, error, Errno::INVAL))
+            .map_err(|error| StartRefusal::permanent(error, Errno::INVAL))
     }
 
     /// The working directory of a trial; None for the default one.

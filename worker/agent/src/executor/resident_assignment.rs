@@ -36,7 +36,7 @@ pub struct Residents {
     gpus: GpuAllocator,
     groups: HashMap<GroupKey, Group>,
     /// The group and the set of each trial that has one.
-    assigned: HashMap<Fence, AssignedSet>,
+    assigned: HashMap<Fence, (GroupKey, u64)>,
     /// The hash of the `env` of the first trial of each step, by its wildcard path.
     step_variables: HashMap<(RunNo, String), u64>,
     /// A logical clock, which advances whenever a trial is assigned to a set.
@@ -50,11 +50,6 @@ struct GroupKey {
     run: RunNo,
     /// See [`Residents::key_of`].
     process_hash: u64,
-}
-
-struct AssignedSet {
-    group: GroupKey,
-    id: u64,
 }
 
 /// What happens next to a trial that the agent has admitted.
@@ -165,8 +160,8 @@ impl Residents {
 
     /// Gives the later trials of this trial's group a process each, if they are short calls.
     pub fn stop_sharing(&mut self, fence: Fence) {
-        if let Some(set) = self.assigned.get(&fence)
-            && let Some(group) = self.groups.get_mut(&set.group)
+        if let Some((key, _)) = self.assigned.get(&fence)
+            && let Some(group) = self.groups.get_mut(key)
         {
             group.has_crashed = group.kind == ResidentKind::ShortCalls;
         }
@@ -174,7 +169,7 @@ impl Residents {
 
     /// Frees the set of a trial that has left this worker, and returns the trial that is next.
     pub fn end(&mut self, fence: Fence, stages: &Stages) -> Option<Assignment> {
-        let AssignedSet { group: key, id } = self.assigned.remove(&fence)?;
+        let (key, id) = self.assigned.remove(&fence)?;
         let sets = &mut self.groups.get_mut(&key)?.sets;
         let index = sets.iter().position(|set| set.files.process_set == id)?;
         sets[index].trials -= 1;
@@ -200,7 +195,7 @@ impl Residents {
     }
 
     pub fn process_set_of(&self, fence: Fence) -> Option<u64> {
-        self.assigned.get(&fence).map(|set| set.id)
+        self.assigned.get(&fence).map(|(_, id)| *id)
     }
 
     /// Releases the sets of a function once they have no trial. Returns the sets that are busy, but
@@ -338,17 +333,9 @@ impl Residents {
         set.trials += 1;
         set.process = process;
         set.last_used = self.clock;
-        self.assigned.insert(
-            start.fence,
-            AssignedSet {
-                group: key,
-                id: set.files.process_set,
-            },
-        );
-        Some(Assignment {
-            start,
-            files: set.files.clone(),
-        })
+        let files = set.files.clone();
+        self.assigned.insert(start.fence, (key, files.process_set));
+        Some(Assignment { start, files })
     }
 
     /// Releases what is not needed after a trial of this group has ended.

@@ -50,21 +50,30 @@ pub enum TrialReport {
     Finished(Outcome),
     /// The process ended, and its files are still to be stored: see `TrialRunner::take_ended`.
     NeedsPublishing(Outcome),
-    /// The trial has no outcome: it was killed, or taken back before it started.
-    Returned {
-        fence: Fence,
-        started: bool,
-    },
+    /// The trial has no outcome, because it was taken back before it started.
+    NotStarted(Fence),
+    /// The trial has no outcome, although it may have started: it was killed.
+    Killed(Fence),
     /// The trial has not started, because this host could not write what it needs.
     StagingFailed {
         fence: Fence,
         reason: String,
     },
-    /// The supervisor died. All of its trials were killed and reported as returned before this.
+    /// The supervisor died. All of its trials were killed and reported before this.
     SupervisorLost {
         /// False if it ended before it could start anything.
         was_ready: bool,
     },
+}
+
+impl TrialReport {
+    pub(super) fn returned(fence: Fence, started: bool) -> TrialReport {
+        if started {
+            TrialReport::Killed(fence)
+        } else {
+            TrialReport::NotStarted(fence)
+        }
+    }
 }
 
 /// The state that the tenant's thread, the listener and the metrics thread all use.

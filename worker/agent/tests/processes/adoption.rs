@@ -227,7 +227,7 @@ impl SupervisorFixture {
             marks.fence == Some(fence)
                 && marks.supervisor.as_deref() == Some(self.mark.0.as_bytes())
         };
-        let is_alive = |pid: &u32| procfs::stat(*pid).is_some_and(|stat| !stat.zombie);
+        let is_alive = |pid: &u32| procfs::stat(*pid).is_some_and(|stat| !stat.is_zombie());
         procfs::all_pids()
             .filter(has_marks)
             .filter(is_alive)
@@ -306,7 +306,7 @@ pub fn a_new_daemon_adopts_the_tasks_of_a_killed_one() {
     assert_eq!(first.listed_fences(), [1, 3]);
     assert!(first.tasks.iter().all(|task| {
         task.started
-            .is_some_and(|started| procfs::stat(started.pid).is_some_and(|stat| !stat.zombie))
+            .is_some_and(|started| procfs::stat(started.pid).is_some_and(|stat| !stat.is_zombie()))
     }));
     assert_eq!(first.expect_event("2 Code(7) Natural"), ["2 output went"]);
 

@@ -322,10 +322,7 @@ pub fn a_cancel_dequeues_waiting_trials() {
                 assert_eq!(outcome.status, TrialStatus::Cancelled);
                 Some(())
             }
-            TrialReport::Returned {
-                fence: returned,
-                started: false,
-            } if returned.0 == fence => Some(()),
+            TrialReport::NotStarted(returned) if returned.0 == fence => Some(()),
             _ => None,
         });
     }

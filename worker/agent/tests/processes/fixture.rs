@@ -110,10 +110,8 @@ impl Fixture {
     /// Waits until a trial is returned; true if it had started.
     pub fn returned(&mut self, fence: u64) -> bool {
         self.wait(|report| match report {
-            TrialReport::Returned {
-                fence: found,
-                started,
-            } if found.0 == fence => Some(*started),
+            TrialReport::Killed(found) if found.0 == fence => Some(true),
+            TrialReport::NotStarted(found) if found.0 == fence => Some(false),
             _ => None,
         })
     }
@@ -174,7 +172,7 @@ pub fn live_pids(marker: &str) -> Vec<u32> {
             .any(|found| found == entry.as_bytes())
     };
     let all = procfs::all_pids().filter(carries);
-    all.filter(|pid| procfs::stat(*pid).is_some_and(|stat| !stat.zombie))
+    all.filter(|pid| procfs::stat(*pid).is_some_and(|stat| !stat.is_zombie()))
         .collect()
 }
 

@@ -96,7 +96,7 @@ pub fn an_exit_is_reported_after_the_last_process_is_gone() {
         .parse()
         .unwrap();
     assert!(
-        procfs::stat(pid).is_none_or(|stat| stat.zombie),
+        procfs::stat(pid).is_none_or(|stat| stat.is_zombie()),
         "{:?}",
         procfs::stat(pid)
     );

@@ -607,7 +607,7 @@ impl Reader {
     /// socket a moment before it exits.
     fn wait_for_exit(&self) -> bool {
         wait_until(EXIT_TIMEOUT, || {
-            procfs::stat(self.pid).is_none_or(|stat| stat.zombie)
+            procfs::stat(self.pid).is_none_or(|stat| stat.is_zombie())
         })
     }
 
@@ -620,7 +620,7 @@ impl Reader {
             return false;
         };
         stat.parent == own_pid
-            && !stat.zombie
+            && !stat.is_zombie()
             && stat.session != own_stat.session
             && self
                 .start_ticks
@@ -782,7 +782,7 @@ mod tests {
         });
 
         assert!(is_lost);
-        assert!(procfs::stat(child.id()).is_none_or(|stat| stat.zombie));
+        assert!(procfs::stat(child.id()).is_none_or(|stat| stat.is_zombie()));
         // The sweep may have reaped it.
         let _ = child.wait();
     }

@@ -17,6 +17,7 @@ use bincode::{Decode, Encode};
 use dagmar_storage::files::{self, AtomicFile, Durability};
 use dagmar_storage::older_formats::FormatSample;
 use dagmar_storage::unsynced::boot_id;
+use dagmar_supervisor::protocol::Started;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::envelope::EnvelopeKind;
 use dagmar_types::ids::Fence;
@@ -39,9 +40,19 @@ pub const FILE: &str = "records";
 /// The identity of a process, valid until its host restarts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct RecordedProcess {
-    pub fence: Fence,
+    pub(crate) fence: Fence,
     pub pid: u32,
     pub boot_us: u64,
+}
+
+impl From<&Started> for RecordedProcess {
+    fn from(started: &Started) -> Self {
+        RecordedProcess {
+            fence: Fence(started.fence),
+            pid: started.pid,
+            boot_us: started.boot_us,
+        }
+    }
 }
 
 /// A trial that the leader has not acknowledged.

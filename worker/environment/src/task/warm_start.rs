@@ -68,14 +68,8 @@ pub struct ForkContext<'a> {
     pub home_variables: &'a [(String, Vec<u8>)],
     /// What `pass_env` changes.
     pub passed: &'a Variables,
-    pub tracing: Option<ServerTracing<'a>>,
-}
-
-/// How the server of a traced trial starts.
-pub struct ServerTracing<'a> {
-    /// The first argument with which this program traces the server's imports.
-    pub argument: &'a str,
-    pub environments: &'a Environments,
+    /// Set for a traced trial, whose server starts under the tracer too.
+    pub tracing: Option<&'a Environments>,
 }
 
 impl ForkContext<'_> {
@@ -140,9 +134,9 @@ impl ForkContext<'_> {
         let working_dir = start.task.environment.working_dir.as_deref();
 
         let mut argv = PackedStrings::new();
-        if let Some(tracing) = &self.tracing {
+        if self.tracing.is_some() {
             argv.push(b"/proc/self/exe");
-            argv.push(tracing.argument.as_bytes());
+            argv.push(dagmar_tracer::fork_server::ARGUMENT.as_bytes());
         }
         argv.push(interpreter.as_os_str().as_bytes());
         argv.push(server.as_os_str().as_bytes());
@@ -236,8 +230,8 @@ impl WarmStarts {
         for (name, value) in context.home_variables {
             changes.set(name, value);
         }
-        if let Some(tracing) = &context.tracing {
-            let search_path = tracing.environments.traced_python_path(&changes);
+        if let Some(environments) = context.tracing {
+            let search_path = environments.traced_python_path(&changes);
             changes.set(PYTHON_PATH, &search_path);
             changes.set(TRACED, b"1");
             changes.extend(&context.passed.deferred());

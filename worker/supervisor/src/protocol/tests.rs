@@ -188,7 +188,7 @@ fn events() -> Vec<Event<'static>> {
         },
         Event::Usage {
             total: usage,
-            tasks: vec![TaskUsage { fence: 9, usage }],
+            tasks: vec![(9, usage)],
         },
         Event::Stacks {
             fence: 9,

@@ -32,12 +32,6 @@ pub struct WaitReportFiles {
     published: Option<File>,
 }
 
-pub struct WaitReportFile {
-    /// The id of the user who has written it.
-    pub owner: u32,
-    pub content: Vec<u8>,
-}
-
 impl WaitReportFiles {
     pub fn new() -> io::Result<Self> {
         Ok(WaitReportFiles {
@@ -69,10 +63,11 @@ impl WaitReportFiles {
         Ok(())
     }
 
+    /// The content of each report, after the id of the user who has written it.
     pub fn of_other_runs(
         &self,
         accepts_owner: impl Fn(u32) -> bool,
-    ) -> io::Result<Vec<WaitReportFile>> {
+    ) -> io::Result<Vec<(u32, Vec<u8>)>> {
         let directory = open_directory()?;
         let mut reports = Vec::new();
         for found in fs::read_dir(path_of(&directory))? {
@@ -91,7 +86,7 @@ fn new_name() -> io::Result<String> {
 }
 
 /// Reads the report of a live run. An abandoned report is deleted instead.
-fn read_if_locked(path: &Path, accepts_owner: impl Fn(u32) -> bool) -> Option<WaitReportFile> {
+fn read_if_locked(path: &Path, accepts_owner: impl Fn(u32) -> bool) -> Option<(u32, Vec<u8>)> {
     let flags = regular_file::FLAGS | OFlags::NOFOLLOW;
     let opened = rustix::fs::open(path, flags, Mode::empty()).ok()?;
     let file = regular_file::checked(opened.into()).ok()?;
@@ -111,7 +106,7 @@ fn read_if_locked(path: &Path, accepts_owner: impl Fn(u32) -> bool) -> Option<Wa
     let bytes = regular_file::read(file, REPORT_BYTES_MAX).ok()?;
     let header = format!("{}\n", path.file_name()?.to_str()?);
     let content = bytes.strip_prefix(header.as_bytes())?.to_vec();
-    Some(WaitReportFile { owner, content })
+    Some((owner, content))
 }
 
 #[cfg(test)]

@@ -247,13 +247,8 @@ fn adopt_trial(
 /// after the earlier daemon was gone.
 fn add_unrecorded_processes(open: &mut SortedMap<Fence, OpenTrial>, tasks: &[ListedTask]) {
     for started in tasks.iter().filter_map(|task| task.started) {
-        let fence = Fence(started.fence);
-        let process = RecordedProcess {
-            fence,
-            pid: started.pid,
-            boot_us: started.boot_us,
-        };
-        open.entry(fence).or_default().process = Some(process);
+        let trial = open.entry(Fence(started.fence)).or_default();
+        trial.process = Some((&started).into());
     }
 }
 
@@ -296,10 +291,8 @@ pub(crate) fn restore_running(
         || returns_data(task)
         || workspace.is_some();
     let common = trial_without_task(fence, output, masks, workspace);
-    let home = match &config.homes {
-        Some(homes) => homes.acquire(start.name.run).ok(),
-        None => None,
-    };
+    let homes = config.homes.as_ref();
+    let home = homes.and_then(|homes| homes.acquire(start.name.run).ok());
     RunningTrial {
         span: span.clone(),
         parameters,

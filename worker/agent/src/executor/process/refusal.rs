@@ -15,8 +15,8 @@ use crate::executor::trials::TrialReport;
 
 /// The reason why the supervisor was not asked to start a trial.
 pub enum StartRefusal {
-    /// The trial can never start.
-    Failed(Box<Outcome>),
+    /// The trial can never start, for this reason.
+    Failed(String, Errno),
     /// The trial can start later or elsewhere, and nothing is wrong with this host.
     Returned,
     /// The trial is returned because of this fault of the host.
@@ -30,40 +30,35 @@ impl StartRefusal {
     }
 
     /// The parameters cannot be written. `InvalidData` means that one of them is lost.
-    pub fn parameters_failed(fence: Fence, error: &io::Error) -> StartRefusal {
+    pub fn parameters_failed(error: &io::Error) -> StartRefusal {
         match error.kind() {
-            io::ErrorKind::InvalidData => StartRefusal::permanent(fence, error, Errno::IO),
+            io::ErrorKind::InvalidData => StartRefusal::permanent(error, Errno::IO),
             _ => StartRefusal::write_failed("the parameter files", error),
         }
     }
 
-    pub fn no_gpus(fence: Fence, error: &GpuError) -> StartRefusal {
+    pub fn no_gpus(error: &GpuError) -> StartRefusal {
         match error {
             GpuError::InUse => StartRefusal::Returned,
             GpuError::Lost(_) => StartRefusal::HostFault(error.to_string()),
             GpuError::TooFew { .. } | GpuError::Registry(_) => {
-                StartRefusal::permanent(fence, error, Errno::NODEV)
+                StartRefusal::permanent(error, Errno::NODEV)
             }
         }
     }
 
     pub fn into_report(self, fence: Fence) -> TrialReport {
         match self {
-            StartRefusal::Failed(outcome) => TrialReport::Finished(*outcome),
-            StartRefusal::Returned => TrialReport::Returned {
-                fence,
-                started: false,
-            },
+            StartRefusal::Failed(reason, errno) => {
+                let text = format!("cannot start this step: {reason}");
+                TrialReport::Finished(spawn_failure_outcome(fence, &text, errno.raw_os_error()))
+            }
+            StartRefusal::Returned => TrialReport::NotStarted(fence),
             StartRefusal::HostFault(reason) => TrialReport::StagingFailed { fence, reason },
         }
     }
 
-    pub fn permanent(fence: Fence, reason: impl fmt::Display, errno: Errno) -> StartRefusal {
-        let text = format!("cannot start this step: {reason}");
-        StartRefusal::Failed(Box::new(spawn_failure_outcome(
-            fence,
-            &text,
-            errno.raw_os_error(),
-        )))
+    pub fn permanent(reason: impl fmt::Display, errno: Errno) -> StartRefusal {
+        StartRefusal::Failed(reason.to_string(), errno)
     }
 }

@@ -194,7 +194,7 @@ fn invalid(error: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> io::Er
 
 fn is_alive(original: &ProcessStat) -> bool {
     let now = procfs::stat(original.pid);
-    now.is_some_and(|now| now.start_ticks == original.start_ticks && !now.zombie)
+    now.is_some_and(|now| now.start_ticks == original.start_ticks && !now.is_zombie())
 }
 
 /// The members of a recorded process's group. Empty if the process is gone or its pid was reused,
@@ -216,7 +216,7 @@ fn group_of(process: &RecordedProcess) -> Vec<ProcessStat> {
     }
     let all_processes = procfs::all_pids().filter_map(procfs::stat);
     all_processes
-        .filter(|stat| stat.group == process.pid && !stat.zombie)
+        .filter(|stat| stat.group == process.pid && !stat.is_zombie())
         .collect()
 }
 
@@ -246,7 +246,7 @@ mod tests {
 
         /// Whether the process has ended, reaped or not.
         fn is_gone(&self) -> bool {
-            procfs::stat(self.0.id()).is_none_or(|stat| stat.zombie)
+            procfs::stat(self.0.id()).is_none_or(|stat| stat.is_zombie())
         }
 
         fn recorded(&self, boot_us: u64) -> Option<RecordedProcess> {
