@@ -5,7 +5,7 @@
 //! layer is sorted, so this is a k-way merge, and no listing has to be loaded as a whole.
 
 use std::cmp::Ordering;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeMap, BinaryHeap};
 use std::path::{Path, PathBuf};
 
 use dagmar_types::artifact::Artifact;
@@ -75,8 +75,8 @@ impl From<&DataRef> for LayerContent {
 /// content, and vice versa.
 pub struct Overlay {
     path: PathBuf,
-    /// Yields the entries of all layers by path, and for equal paths from the lowest layer up.
-    heads: BinaryHeap<Head>,
+    /// The next entry of each layer, by its path and then by the index of the layer.
+    heads: BTreeMap<(Box<Path>, usize), (EntryKind, Rest)>,
     /// The results of `next_candidate` that are at or above the current path, outermost first.
     ancestors: Vec<Ancestor>,
     /// The last candidate, which is held back until the next one shows whether it is visible.
@@ -91,14 +91,7 @@ struct Ancestor {
     lowest_visible_layer: usize,
 }
 
-/// The next entry of a layer.
-struct Head {
-    entry: Entry,
-    layer: usize,
-    rest: Rest,
-}
-
-/// What a layer has after its [`Head`].
+/// What a layer has after its next entry.
 enum Rest {
     None,
     /// A tree is opened only when the overlay reaches its path.
@@ -118,7 +111,7 @@ impl Overlay {
         layers: impl Iterator<Item = Layer>,
         path: &Path,
     ) -> Result<Overlay, Error> {
-        let mut heads = BinaryHeap::new();
+        let mut heads = BTreeMap::new();
         let mut roots = Vec::new();
         let overlapping = layers.filter(|layer| layer.overlaps(path));
         for (layer, Layer { path, content }) in overlapping.enumerate() {
@@ -130,14 +123,7 @@ impl Overlay {
                     (EntryKind::EmptyDir, Rest::Closed(tree))
                 }
             };
-            heads.push(Head {
-                entry: Entry {
-                    path: path.into(),
-                    kind,
-                },
-                layer,
-                rest,
-            });
+            heads.insert((path.into(), layer), (kind, rest));
         }
 
         source.prefetch(&roots)?;
@@ -168,7 +154,8 @@ impl Overlay {
 
     /// The next entry that is not below a file or a link of a higher layer.
     fn next_candidate(&mut self, source: &dyn BlobSource) -> Result<Option<Entry>, Error> {
-        while let Some(Head { entry, layer, rest }) = self.heads.pop() {
+        while let Some(((path, layer), (kind, rest))) = self.heads.pop_first() {
+            let entry = Entry { path, kind };
             self.advance(source, &entry.path, layer, rest)?;
             while let Some(ancestor) = self.ancestors.last()
                 && !entry.path.starts_with(&ancestor.path)
@@ -233,36 +220,8 @@ impl Overlay {
             return Err(too_large_together());
         }
 
-        let entry = Entry {
-            path: base.join(path).into(),
-            kind,
-        };
-        self.heads.push(Head {
-            entry,
-            layer,
-            rest: Rest::Open(open),
-        });
+        let position = (base.join(path).into(), layer);
+        self.heads.insert(position, (kind, Rest::Open(open)));
         Ok(())
     }
 }
-
-/// Reversed, so that the heap returns the first path, and then the lowest layer.
-impl Ord for Head {
-    fn cmp(&self, other: &Head) -> Ordering {
-        (&other.entry.path, other.layer).cmp(&(&self.entry.path, self.layer))
-    }
-}
-
-impl PartialOrd for Head {
-    fn partial_cmp(&self, other: &Head) -> Option<Ordering> {
-        Some(self.cmp(other))
-    }
-}
-
-impl PartialEq for Head {
-    fn eq(&self, other: &Head) -> bool {
-        self.cmp(other).is_eq()
-    }
-}
-
-impl Eq for Head {}

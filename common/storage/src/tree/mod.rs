@@ -57,26 +57,12 @@ use crate::load_budget::{Charge, Load};
 /// The number of links that one lookup follows, as in Linux.
 pub const LINKS_MAX: usize = 40;
 
-#[derive(Clone, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Tree {
     /// Sorted by path. No entry is at or below the path of another one.
     entries: Vec<Entry>,
     /// Reserves the memory of a loaded tree in the budget of its source.
     charge: Charge,
-}
-
-impl PartialEq for Tree {
-    fn eq(&self, other: &Tree) -> bool {
-        self.entries == other.entries
-    }
-}
-
-impl Eq for Tree {}
-
-impl fmt::Debug for Tree {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Tree").field(&self.entries).finish()
-    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -91,7 +91,7 @@ pub struct TreeWriter<'a> {
     /// The places of all small files, by their hash.
     positions: HashMap<Digest, PackPosition>,
     /// Earlier packs, then new ones. The open pack gets the next index.
-    packs: Vec<PackState>,
+    packs: Vec<Arc<Pack>>,
     /// The index in `packs` of each earlier pack.
     earlier_packs: HashMap<Digest, u32>,
     open_pack: Vec<u8>,
@@ -106,11 +106,6 @@ struct PackPosition {
     /// An index into `TreeWriter::packs`, or the length of that list for the open pack.
     pack: u32,
     offset: u32,
-}
-
-struct PackState {
-    pack: Arc<Pack>,
-    is_earlier: bool,
 }
 
 impl<'a> TreeWriter<'a> {
@@ -147,19 +142,12 @@ impl<'a> TreeWriter<'a> {
         );
         if let FileLocation::Packed { pack, offset } = &content.location {
             let pack = *self.earlier_packs.entry(pack.blob).or_insert_with(|| {
-                self.packs.push(PackState {
-                    pack: pack.clone(),
-                    is_earlier: true,
-                });
+                self.packs.push(pack.clone());
                 self.packs.len() as u32 - 1
             });
-            self.positions.insert(
-                content.hash,
-                PackPosition {
-                    pack,
-                    offset: *offset,
-                },
-            );
+            let offset = *offset;
+            self.positions
+                .insert(content.hash, PackPosition { pack, offset });
         }
     }
 
@@ -281,10 +269,7 @@ impl<'a> TreeWriter<'a> {
             blob: Digest::of(&bytes),
             size: bytes.len() as u32,
         };
-        self.packs.push(PackState {
-            pack: Arc::new(pack),
-            is_earlier: false,
-        });
+        self.packs.push(Arc::new(pack));
         for file in self.files_in_open_pack.drain(..) {
             let content = &bytes[file.offset as usize..][..file.size as usize];
             verified_files::remember(pack.blob, file, content);
@@ -330,7 +315,7 @@ impl<'a> TreeWriter<'a> {
         }
 
         let mut worth_keeping = HashSet::new();
-        for (PackState { pack, .. }, mut ranges) in self.packs.iter().zip(used_ranges) {
+        for (pack, mut ranges) in self.packs.iter().zip(used_ranges) {
             // Identical files share their bytes in the pack, and must count once.
             ranges.sort_unstable();
             ranges.dedup();
@@ -362,16 +347,10 @@ impl<'a> TreeWriter<'a> {
 
     /// Forgets the positions in all other earlier packs, so that their files are packed again.
     fn forget_earlier_packs_except(&mut self, kept: &HashSet<Digest>) {
-        let is_forgotten: Vec<bool> = self
-            .packs
-            .iter()
-            .map(|state| state.is_earlier && !kept.contains(&state.pack.blob))
-            .collect();
-        let open_pack_index = self.packs.len();
-        self.positions.retain(|_, position| {
-            let index = position.pack as usize;
-            index == open_pack_index || !is_forgotten[index]
-        });
+        let earlier = &self.packs[..self.earlier_packs.len()];
+        let is_kept = Vec::from_iter(earlier.iter().map(|pack| kept.contains(&pack.blob)));
+        self.positions
+            .retain(|_, position| is_kept.get(position.pack as usize) != Some(&false));
     }
 
     /// Stores the large files that are among `missing_blobs`, and the small files that are in no
@@ -417,7 +396,7 @@ impl<'a> TreeWriter<'a> {
                 && let Some(PackPosition { pack, offset }) =
                     self.positions.get(&content.hash).copied()
             {
-                let pack = self.packs[pack as usize].pack.clone();
+                let pack = self.packs[pack as usize].clone();
                 // A pack of one file is that file's own blob.
                 if pack.blob != content.hash {
                     content.location = FileLocation::Packed { pack, offset };
