@@ -520,8 +520,8 @@ impl<'a> Observer<'a> {
     }
 
     /// Compares the entries that the step has `listed`, which are sorted, with the present ones,
-    /// and separates those that it depends on from its own. Also returns whether another process has
-    /// added or removed an entry.
+    /// and separates those that it depends on from its own. Also returns whether another process
+    /// has added or removed an entry.
     fn compare_listing(
         &self,
         path: &TracedPath,

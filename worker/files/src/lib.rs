@@ -606,7 +606,7 @@ impl Stages {
         if self.preparing.remove(&fence) {
             return true;
         }
-        // An abandoned attempt was released already, but its job may have registered it again since.
+        // The attempt was released already, but its job may have registered it again since.
         for scratch in self.workspaces.attempts.release(fence) {
             self.jobs.send(Job::Remove(scratch));
         }
