@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::files::{self, AtomicFile, Durability};
 use crate::transfer::ChunkList;
-use crate::tree::{PACKED_FILE_BYTES_MAX, as_tree_content};
+use crate::tree::as_tree_content;
 use crate::unsynced::boot_id;
 
 const VERSION: u16 = 2;
@@ -412,6 +412,7 @@ mod tests {
     use tempfile::TempDir;
 
     use super::*;
+    use crate::tree::PACKED_FILE_BYTES_MAX;
 
     fn stamp(inode: u64) -> FileStamp {
         FileStamp {

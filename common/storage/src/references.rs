@@ -21,7 +21,7 @@ use dagmar_types::metadata::StepMetadata;
 use dagmar_types::value::Value;
 
 use crate::replay::RecordedResults;
-use crate::trace::{Input, Observation, SharedInputs, Trace};
+use crate::trace::{Input, SharedInputs, Trace};
 use crate::{BlobSource, tree};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,17 +11,17 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
+use dagmar_storage::BlobSource;
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_storage::trace::{
     Doubt, EntryName, FileHashes, FileState, FileUse, Input, Listing, ListingFilter, Observation,
     PackageQuery, Precondition, Prior, TracedPath, UseTiming, Write, list_directory,
 };
-use dagmar_storage::{BlobSource, Charge};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::time::WallTime;
 
 use crate::content_use::file_use;
-use crate::paths::{HASHED_BEFORE_BYTES_MAX, LastLink, Paths};
+use crate::paths::{HASHED_BEFORE_BYTES_MAX, Paths};
 use crate::preconditions::ChangedPath;
 use crate::report::{Access, Found, Report, Seen};
 use crate::runtime_files::{is_java_process_file, is_kernel_cache, is_sqlite_index};

@@ -22,7 +22,7 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::Stream;
 use dagmar_types::artifact::{ArtifactFile, ArtifactTree, PathPattern, is_artifact_path};
 use dagmar_types::collections::SortedMap;
-use dagmar_types::data::{FileContent, FileLocation, Pack};
+use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{Catalog, Function, TaskCommand};
 use dagmar_types::ids::Digest;

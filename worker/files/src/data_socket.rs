@@ -13,8 +13,7 @@
 mod values;
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, IoSlice, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::PermissionsExt;
@@ -40,7 +39,7 @@ use dagmar_types::data::DataRef;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::large_value;
-use rustix::net::{SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::SendFlags;
 use serde::Deserialize;
 use serde_json::{Value as Json, json};
 

@@ -33,7 +33,6 @@ use dagmar_types::value::Value;
 use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use rustix::io::Errno;
 use serde_json::{Value as Json, json};
-use tracing::warn;
 use walkdir::WalkDir;
 
 use super::fetching::for_each_concurrently;

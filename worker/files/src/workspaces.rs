@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use dagmar_environment::host::error_text::{error_text, single_line};
 use dagmar_environment::host::limits::LOAD_TIMEOUT;
-use dagmar_environment::host::remove_dir::{remove_all, remove_or_warn};
+use dagmar_environment::host::remove_dir::remove_or_warn;
 use dagmar_environment::host::run_as;
 use dagmar_environment::host::step_socket::AttemptPermits;
 use dagmar_environment::python::virtual_environment::{
@@ -41,7 +41,6 @@ use dagmar_types::limits::{LOADED_BYTES_MAX, OUTCOME_BYTES_MAX};
 use dagmar_types::map_items::ItemCatalog;
 use dagmar_types::metadata::MetadataFields;
 use dagmar_types::scratch_files::ScratchBudget;
-use tracing::warn;
 
 use super::attempts::{Attempt, AttemptTable, PUT_LINKS_SUBDIR};
 use super::bytecode::{BytecodeKey, KeptBytecode};

@@ -12,7 +12,7 @@ use rustix::net::sockopt::socket_peercred;
 
 use crate::event_loop::Supervisor;
 use crate::limits::EXCLUSIVE_GRACE_US;
-use crate::protocol::{Event, ExitCause, Exited, FrameReader, OnClose, SpawnStage};
+use crate::protocol::{Event, ExitCause, FrameReader, OnClose};
 use crate::task::Task;
 
 impl Supervisor {

@@ -9,7 +9,7 @@ use rustix::io::Errno;
 
 use crate::cgroup::CgroupParents;
 use crate::environment::Environment;
-use crate::event_loop::{Supervisor, TaskFd, token};
+use crate::event_loop::Supervisor;
 use crate::fork_servers::ForkKey;
 use crate::limits::EXIT_WAIT_US;
 use crate::locks::Lock;

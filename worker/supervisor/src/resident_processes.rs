@@ -22,7 +22,7 @@ use rustix::io::Errno;
 use rustix::net::{RecvFlags, SendFlags, Shutdown};
 
 use crate::environment::{Environment, RESIDENT_VARIABLE};
-use crate::event_loop::{Supervisor, TaskFd, token};
+use crate::event_loop::Supervisor;
 use crate::fork_server::socket_pair;
 use crate::limits::{DRAIN_BYTES_MAX, LAZY_FLUSH_US, RESIDENT_EXIT_GRACE_US};
 use crate::packed::{PackedStrings, PackedView};

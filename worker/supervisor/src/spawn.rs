@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{io, thread};
 
-use rustix::event::epoll::{self, EventData, EventFlags};
+use rustix::event::epoll::EventFlags;
 use rustix::fs::{Access, Mode, OFlags};
 use rustix::io::Errno;
 use rustix::pipe::PipeFlags;

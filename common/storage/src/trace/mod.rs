@@ -13,7 +13,6 @@ mod side_files;
 #[cfg(test)]
 mod tests;
 
-use std::fmt;
 use std::path::Path;
 
 use bincode::{Decode, Encode};

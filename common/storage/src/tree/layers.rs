@@ -4,8 +4,7 @@
 //! `out/a` and layer 1 has `out/b`, both are visible; a file `out` in layer 2 hides both. Each
 //! layer is sorted, so this is a k-way merge, and no listing has to be loaded as a whole.
 
-use std::cmp::Ordering;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use dagmar_types::artifact::Artifact;

@@ -22,7 +22,6 @@ mod walk;
 mod write;
 
 use std::collections::HashMap;
-use std::fmt;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;

@@ -4,17 +4,14 @@
 //! place. The cache statuses in the run log say whether there are clues, so for most runs no trace
 //! is loaded.
 
-use std::ops::RangeInclusive;
-
 use dagmar_run_log::{NodeRecord, RunLogEntry};
 use dagmar_storage::BlobSource;
-use dagmar_storage::trace::{Clues, Doubt, FileState, Input, Observation, Trace, TracedPath};
+use dagmar_storage::trace::{Clues, FileState, Input, Observation, Trace, TracedPath};
 use dagmar_types::cache_status::CacheStatus;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::graph::{CachePolicy, Graph};
 use dagmar_types::ids::Digest;
 use dagmar_types::step_path::{format_step_path, wildcard_path};
-use dagmar_types::time::WallTime;
 
 /// The items of a map behave alike, so only this many with clues, and as many without, are read.
 const ITEMS_MAX: usize = 32;

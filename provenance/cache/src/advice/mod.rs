@@ -17,7 +17,6 @@ use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{CachePolicy, Graph};
 use dagmar_types::ids::RunId;
-use dagmar_types::ignored_paths::IgnoredPaths;
 use serde_json::{Value as Json, json};
 
 use self::executions::Execution;

@@ -1,6 +1,6 @@
 use dagmar_storage::trace::{ChangedFile, ChangedVariable, FileOrigin, TracedPath, VaryingEntry};
 use dagmar_types::artifact::PathPattern;
-use dagmar_types::time::{Span, WallTime};
+use dagmar_types::time::Span;
 
 use super::*;
 

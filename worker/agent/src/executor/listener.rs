@@ -9,7 +9,6 @@ use std::sync::Arc;
 
 use dagmar_daemon::clock;
 use dagmar_environment::host::supervisor::SupervisorMessage;
-use dagmar_environment::host::trial_records::RecordedProcess;
 use dagmar_environment::task::outputs::{self, TaskResults};
 use dagmar_environment::task::secrets;
 use dagmar_environment::task::start_failure::spawn_failure_outcome;

@@ -14,15 +14,13 @@ use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 pub(super) use adopt::restore_running;
 pub use config::{ExecutorConfig, SyncRequest};
-use dagmar_environment::container::{
-    ContainerAccess, LOGIN_VARIABLE, ProgramInstaller, SelectedAccess,
-};
+use dagmar_environment::container::{LOGIN_VARIABLE, ProgramInstaller, SelectedAccess};
 use dagmar_environment::host::error_text::single_line;
 use dagmar_environment::host::log_context::trial_span;
 use dagmar_environment::host::run_as;
@@ -34,11 +32,10 @@ use dagmar_environment::host::trial_records::{
 };
 use dagmar_environment::local::pool_locks;
 use dagmar_environment::task::environment::TrialEnvironment;
-use dagmar_environment::task::homes::{RunHome, RunHomes};
+use dagmar_environment::task::homes::RunHome;
 use dagmar_environment::task::location::task_directory;
 use dagmar_environment::task::python::PythonSdk;
 use dagmar_environment::task::resident_functions::{cpu_share, resident_kind};
-use dagmar_environment::task::secret_cache::SecretCaches;
 use dagmar_environment::task::secrets::TaskSecrets;
 use dagmar_environment::task::variables::{
     CONCURRENCY, EDITABLE_ROOT, SHORT_CALLS, TRACE_REPORT, TRACED,
@@ -47,7 +44,7 @@ use dagmar_environment::task::warm_start::{ForkContext, StepKey};
 use dagmar_environment::task::{exported_variables, outputs, ranks, secrets};
 use dagmar_files::logs::metrics::MetricFile;
 use dagmar_files::logs::segments::LogStore;
-use dagmar_files::{Attempt, Attempts, EndedTrial, Workspace, returns_data};
+use dagmar_files::{Attempt, EndedTrial, Workspace, returns_data};
 use dagmar_supervisor::limits::NO_DEADLINE;
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::packed::PackedStrings;
@@ -58,11 +55,10 @@ use dagmar_types::graph::{Function, TaskCommand};
 use dagmar_types::ids::Fence;
 use dagmar_types::lease::{AddedWork, Outcome, StartTrial};
 use dagmar_types::limits::{FINALIZER_TIMEOUT, LOG_BYTES_MAX};
-use dagmar_types::namespace::Namespace;
 use dagmar_types::pool::PoolId;
 use dagmar_types::scope::Scope;
 use dagmar_types::step_path::format_step_reference;
-use dagmar_types::time::{BootTime, Span};
+use dagmar_types::time::BootTime;
 use refusal::StartRefusal;
 use rustix::io::Errno;
 use tracing::{debug, warn};
@@ -70,10 +66,8 @@ use tracing::{debug, warn};
 use super::backlog::BacklogGuard;
 use super::command_line::{CommandLine, command_line};
 use super::disk_use::{DiskCulprit, TrialFiles};
-use super::gpus::GpuClaims;
 use super::journal::{self, Journal};
 use super::listener::Listener;
-use super::resident_assignment::Residents;
 use super::trials::{RunningTrial, Shared, TrialReport, Trials};
 use super::{TaskLaunch, exit_recovery};
 

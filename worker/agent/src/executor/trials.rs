@@ -23,7 +23,7 @@ use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::{Limits, Request, RequestBatch};
 use dagmar_supervisor::sync::lock;
 use dagmar_types::collections::SortedSet;
-use dagmar_types::graph::{ParameterKinds, Return, Task};
+use dagmar_types::graph::{ParameterKinds, Task};
 use dagmar_types::ids::Fence;
 use dagmar_types::lease::{Outcome, StartTrial, StartedTrial};
 use dagmar_types::scope::Scope;

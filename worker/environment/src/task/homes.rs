@@ -16,9 +16,8 @@ use dagmar_storage::unsynced;
 use dagmar_supervisor::sync::lock;
 use dagmar_types::graph::Task;
 use dagmar_types::ids::RunNo;
-use tracing::warn;
 
-use crate::host::remove_dir::{remove_all, remove_or_warn};
+use crate::host::remove_dir::remove_or_warn;
 use crate::host::run_as;
 
 /// The parent of the homes, in a tenant's directory.

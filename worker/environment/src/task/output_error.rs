@@ -1,7 +1,5 @@
 //! The error for outputs that cannot be read, as shown to the owner of the step.
 
-use std::fmt;
-
 use dagmar_types::error::sanitize;
 
 /// Outputs that cannot be read: the place, the reason, and what to write instead.

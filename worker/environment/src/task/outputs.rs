@@ -7,7 +7,7 @@
 //! is `return`, `set` or `variable`; the JSON of a variable is its text.
 
 use std::fs;
-use std::io::{self, Read, Write};
+use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
 use dagmar_storage::{files, regular_file};
@@ -31,7 +31,7 @@ use rustix::io::Errno;
 use super::exported_variables;
 use super::output_error::{BadOutput, OutputLocation};
 use crate::host::limits::OUTPUTS_MAX;
-use crate::host::remove_dir::{remove_all, remove_or_warn};
+use crate::host::remove_dir::remove_or_warn;
 use crate::host::run_as;
 
 /// The character in front of typed lines, which no name of a parameter can have.

@@ -19,9 +19,8 @@ use dagmar_types::graph::{Notebook, PythonFunction, ReturnKind, Task};
 use dagmar_types::ids::Digest;
 use dagmar_types::parameter_kind::ParameterKind;
 use dagmar_types::project_path;
-use tracing::warn;
 
-use crate::host::remove_dir::{remove_all, remove_or_warn};
+use crate::host::remove_dir::remove_or_warn;
 use crate::host::run_as;
 use crate::python::bytecode;
 use crate::python::virtual_environment::{

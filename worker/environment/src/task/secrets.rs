@@ -533,7 +533,7 @@ mod tests {
     fn the_texts_in_a_json_object_are_secrets_too() {
         let mut secrets = TaskSecrets::default();
         let secret = r#"{"user": "production", "keys": ["hunter22", "a b"], "port": 12345678}"#;
-        secrets.mask(secret.as_bytes()).unwrap();
+        secrets.mask("KEY", secret.as_bytes()).unwrap();
         let text = "production hunter22 a b 12345678";
         let masks = MaskCache::default()
             .get(secrets.values.view())

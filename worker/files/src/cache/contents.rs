@@ -20,7 +20,6 @@ use dagmar_supervisor::sync::lock;
 use dagmar_types::artifact::Artifact;
 use dagmar_types::data::{self, DataRef, FileContent};
 use dagmar_types::error::Error;
-use dagmar_types::graph::SecretSource;
 use dagmar_types::ids::Digest;
 use dagmar_types::output::OutputValue;
 

@@ -1,7 +1,5 @@
 //! Why a step runs instead of reusing a result. `dagmar why --cache` shows these reasons.
 
-use std::fmt;
-
 use dagmar_cache::Conflict;
 use dagmar_environment::host::error_text::error_text;
 use dagmar_storage::trace::{Doubt, TracedPath};

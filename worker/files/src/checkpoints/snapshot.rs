@@ -20,7 +20,7 @@ use dagmar_storage::tree::{
     Walk, as_tree_content, changed_while_stored, stays_inside,
 };
 use dagmar_types::collections::{SortedMap, SortedSet};
-use dagmar_types::data::{FileContent, FileLocation, Pack};
+use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::ids::Digest;
 

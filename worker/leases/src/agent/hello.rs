@@ -4,12 +4,8 @@
 //! part of this message, so the worker reports a change of it by reconnecting.
 
 use dagmar_types::graph::GPUS;
-use dagmar_types::ids::{Incarnation, WorkerId};
 use dagmar_types::lease::Hello;
 use dagmar_types::limits::UNHEALTHY_DURATION_MIN;
-use dagmar_types::namespace::NamespaceSet;
-use dagmar_types::time::Span;
-use dagmar_types::usage::Enforcement;
 
 use super::Agent;
 use crate::io::{AgentOutput, DisconnectReason};

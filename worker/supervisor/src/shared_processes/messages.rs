@@ -9,14 +9,12 @@
 //! A message from the process is `kind u8 | fence u64 | length u16 | payload`, in the byte order of
 //! the host. `sdk/python/src/dagmar/runtime/concurrency/connection.py` is the other side.
 
-use std::io::IoSlice;
-use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 
 use rustix::buffer::spare_capacity;
 use rustix::fs::MemfdFlags;
 use rustix::io::Errno;
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendAncillaryMessage, SendFlags};
+use rustix::net::{RecvFlags, SendFlags};
 
 use crate::descriptors::send_files;
 use crate::limits::{DRAIN_BYTES_MAX, READ_BYTES};

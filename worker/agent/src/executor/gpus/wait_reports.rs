@@ -119,7 +119,7 @@ mod tests {
         files.publish(b"report").unwrap();
         let directory = open_directory().unwrap();
         let path = path_of(&directory).join(&files.own_name);
-        assert_eq!(read_if_locked(&path, |_| true).unwrap().content, b"report");
+        assert_eq!(read_if_locked(&path, |_| true).unwrap().1, b"report");
         assert!(read_if_locked(&path, |_| false).is_none());
 
         let links = tempfile::tempdir_in(path_of(&directory)).unwrap();

@@ -38,7 +38,6 @@ use dagmar_types::time::WallTime;
 use tracing::{info, warn};
 
 use super::{ExecutorConfig, TrialRunner, given_parameters};
-use crate::executor::gpus::GpuAllocator;
 use crate::executor::journal::{self, Journal, JournalEntry};
 use crate::executor::listener::Listener;
 use crate::executor::trials::{RunningTrial, Shared, TrialReport, Trials};

@@ -7,7 +7,6 @@ use std::{fmt, io};
 
 use dagmar_environment::task::start_failure::spawn_failure_outcome;
 use dagmar_types::ids::Fence;
-use dagmar_types::lease::Outcome;
 use rustix::io::Errno;
 
 use crate::executor::gpus::GpuError;

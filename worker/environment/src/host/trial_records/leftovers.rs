@@ -5,7 +5,7 @@
 //! their environment that names the supervisor.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use std::{fs, io};
 
 use dagmar_storage::files::if_exists;

@@ -6,9 +6,9 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
-use std::{fmt, io};
 
 use dagmar_storage::files::{AtomicFile, Durability, if_exists};
 use dagmar_types::envelope::{self, EnvelopeKind};

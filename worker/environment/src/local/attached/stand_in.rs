@@ -8,8 +8,7 @@
 //! itself.
 
 use std::ffi::{OsStr, OsString};
-use std::io::{self, BufRead, BufReader, IoSlice, IoSliceMut, Read, Write};
-use std::mem::MaybeUninit;
+use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
@@ -19,10 +18,7 @@ use std::process::{Command, ExitCode, ExitStatus};
 
 use dagmar_supervisor::descriptors::{receive_two_files, send_files};
 use dagmar_types::graph::{AttachedStreams, CommandInput};
-use rustix::net::{
-    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
-    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
-};
+use rustix::net::SendFlags;
 use rustix::stdio;
 use serde::{Deserialize, Serialize};
 

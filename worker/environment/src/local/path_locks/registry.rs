@@ -5,7 +5,7 @@
 //! and removes it.
 
 use std::fs::{self, File, TryLockError};
-use std::io::{self, ErrorKind, Read as _, Write as _};
+use std::io::{self, Read as _, Write as _};
 use std::path::{Path, PathBuf};
 
 use dagmar_storage::files::if_exists;

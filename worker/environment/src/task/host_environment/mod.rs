@@ -10,14 +10,13 @@ pub mod project_environments;
 
 use std::ffi::OsString;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use dagmar_storage::hash_memo::FileStamp;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{Function, Task, TaskCommand};
 use dagmar_types::host_environment::{HostEnvironment, PythonInstallation, parse_package_entry};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 
 use self::interpreter::Interpreter;
 use crate::host::{run_as, untrusted_files};
