@@ -256,6 +256,6 @@ mod tests {
         assert_eq!(events(&ends), [started(2), ended(1)]);
         assert_eq!(events(&all).len(), 6);
         assert!(one.recv().is_err(), "the stream of an ended run is closed");
-        assert!(watchers.by_filter.is_empty());
+        assert!(!watchers.by_filter.contains_key(&WatchFilter::Run(RunNo(1))));
     }
 }

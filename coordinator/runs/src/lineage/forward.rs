@@ -140,6 +140,7 @@ pub(super) fn search(
         pending.extend(unindexed.iter().cloned());
         has_derived_more = forward.visit_all(&mut pending)?;
     }
+    forward.sort_runs();
     forward.list_untraced_runs()
 }
 
@@ -158,6 +159,17 @@ impl Forward<'_, '_> {
             }
         }
         Ok(has_derived_more)
+    }
+
+    /// Orders the listed runs by their first derived step, whenever they were visited.
+    fn sort_runs(&mut self) {
+        let mut starts = HashMap::new();
+        for Producer { time, .. } in self.producers.values().map(Rc::as_ref) {
+            let start = starts.entry(time.run.as_str()).or_insert(time.wrote_from);
+            *start = time.wrote_from.min(*start);
+        }
+        let steps = &mut self.search.response.steps;
+        steps.sort_by_key(|step| starts.get(step.run_id.as_str()).copied());
     }
 
     fn visit_run(&mut self, key: &SortKey) -> Result<(), Error> {
