@@ -15,10 +15,12 @@ use dagmar_proto::v1;
 use dagmar_run_log::json::StepIndex;
 use dagmar_run_log::{NodeRecord, RunLogEntry, RunRecord, RunState, RunSummary, display};
 use dagmar_submission::code_snapshot::list_paths;
+use dagmar_types::collections::SortedMap;
 use dagmar_types::context::{CodeIdentity, ProjectEdit, RunContext};
 use dagmar_types::error::{Code, Error, sanitize, shell_quote};
 use dagmar_types::formatting::format_bytes;
 use dagmar_types::graph::{decode, has_pass_env};
+use dagmar_types::ids::Digest;
 use dagmar_types::step_path::{format_step_path, format_step_reference};
 use serde_json::json;
 
@@ -35,6 +37,7 @@ use crate::session::{RunTarget, Session, print_json, print_lines};
 /// The wait before a second read: a killed process may hold the lock of its run for a moment.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 const COMMAND_LINES_MAX: usize = 20;
+const ENVIRONMENTS_MAX: usize = 5;
 
 #[derive(Clone, Debug, Args)]
 pub struct ShowArguments {
@@ -200,6 +203,8 @@ struct Findings<'a> {
     steps: StepTable,
     failures: Failures,
     selected: SelectedStep<'a>,
+    /// For each distinct environment, the first step that ran in it.
+    environments: SortedMap<Digest, String>,
 }
 
 impl<'a> Findings<'a> {
@@ -217,6 +222,7 @@ impl<'a> Findings<'a> {
                 None => Failures::default(),
             },
             selected: SelectedStep::default(),
+            environments: SortedMap::new(),
         };
 
         let mut filter = target.filter();
@@ -227,6 +233,7 @@ impl<'a> Findings<'a> {
                 {
                     findings.selected = SelectedStep::new(node, target.attempt, context, screen);
                 }
+                findings.note_environment(&entry);
                 findings.failures.push(&entry);
                 findings.steps.push(&entry);
                 Ok::<(), Error>(())
@@ -234,6 +241,16 @@ impl<'a> Findings<'a> {
         }
         filter.check_found(&target.run)?;
         Ok(findings)
+    }
+
+    fn note_environment(&mut self, entry: &RunLogEntry) {
+        if let RunLogEntry::Node(node) = entry
+            && self.environments.len() < ENVIRONMENTS_MAX
+            && let Some(blob) = node.metadata.environment
+        {
+            let step = || format_step_path(&node.path);
+            self.environments.entry(blob).or_insert_with(step);
+        }
     }
 }
 
@@ -293,6 +310,7 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         steps,
         failures,
         selected,
+        environments,
     } = Findings::read(entries, target, state, context, screen)?;
     let details = match &target.path {
         Some(path) if selected.is_leaf => session.service.step(v1::GetStepRequest {
@@ -330,6 +348,14 @@ fn tables(session: &Session, target: &RunTarget) -> Result<Vec<String>, Error> {
         && !found.system.is_empty()
     {
         lines.extend([String::new(), environment::summary(found)]);
+    }
+    // An exported run comes from another machine, whose software the reader does not know.
+    if session.bundle.is_some() && target.path.is_none() {
+        lines.extend(environment_lines(
+            session,
+            target,
+            environments.into_values(),
+        )?);
     }
 
     // Only a generation that has ended can have outstanding deliveries.
@@ -375,6 +401,27 @@ fn edits_line<'a>(
     let edits = step_edits.unwrap_or_else(|| context.project_edits.iter().collect());
     let names = list_paths(ProjectEdit::names(edits))?;
     Some(format!("  changed     {names} (during the run)"))
+}
+
+/// A line for the environment of each of these steps, after an empty one.
+fn environment_lines(
+    session: &Session,
+    target: &RunTarget,
+    steps: impl Iterator<Item = String>,
+) -> Result<Vec<String>, Error> {
+    let mut lines = Vec::new();
+    for path in steps {
+        let run_id = target.run.to_string();
+        let details = session.service.step(v1::GetStepRequest { run_id, path })?;
+        let found = details.environment.filter(|found| !found.system.is_empty());
+        lines.extend(found.as_ref().map(environment::summary));
+    }
+    lines.sort();
+    lines.dedup();
+    if !lines.is_empty() {
+        lines.insert(0, String::new());
+    }
+    Ok(lines)
 }
 
 fn pass_env_lines(
