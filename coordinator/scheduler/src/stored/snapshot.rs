@@ -214,14 +214,16 @@ impl Pack for SchedulerState {
     }
 
     fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
-        let mut state = SchedulerState::default();
-        state.cluster = Pack::unpack(reader)?;
-        state.time = Pack::unpack(reader)?;
-        state.last_applied = Pack::unpack(reader)?;
-        state.leader_epoch = Pack::unpack(reader)?;
-        state.last_run = Pack::unpack(reader)?;
-        state.ready_sequence = Pack::unpack(reader)?;
-        state.namespaces = Pack::unpack(reader)?;
+        let mut state = SchedulerState {
+            cluster: Pack::unpack(reader)?,
+            time: Pack::unpack(reader)?,
+            last_applied: Pack::unpack(reader)?,
+            leader_epoch: Pack::unpack(reader)?,
+            last_run: Pack::unpack(reader)?,
+            ready_sequence: Pack::unpack(reader)?,
+            namespaces: Pack::unpack(reader)?,
+            ..SchedulerState::default()
+        };
 
         unpack_graphs(reader)?;
         state.runs.rows = Pack::unpack(reader)?;
