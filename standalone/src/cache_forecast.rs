@@ -19,13 +19,13 @@ use dagmar_state_machine::State;
 use dagmar_state_machine::command::Command;
 use dagmar_state_types::effect::Effect;
 use dagmar_storage::trace::StepKey;
+use dagmar_storage::trace::TracedResult;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{Graph, Task};
 use dagmar_types::ids::{Fence, LogIndex, NodeNo, RunNo, SectionNo, WorkerNo};
 use dagmar_types::inputs::{InputChange, StepInput};
 use dagmar_types::lease::{StartTrial, TrialName};
 use dagmar_types::namespace::Namespace;
-use dagmar_types::output::OutputValue;
 
 use crate::StandaloneBackend;
 use crate::rehearsal::Rehearsal;
@@ -52,8 +52,8 @@ pub(crate) fn forecast(
                     continue;
                 };
                 let step = forecast.entry(path(task)).or_default();
-                if let Some(outputs) = record_prediction(step, cache.predict(&start)) {
-                    rehearsal.succeed(fence, outputs);
+                if let Some(result) = record_prediction(step, cache.predict(&start)) {
+                    rehearsal.succeed(fence, result);
                 }
             }
             Effect::Decide { run, node } => {
@@ -91,15 +91,15 @@ fn cached_trial(
     start.task.cache.is_some().then_some((lease.task, start))
 }
 
-/// Adds a prediction to the forecast of its step. Returns the cached outputs if it is a hit.
+/// Adds a prediction to the forecast of its step. Returns the cached result if it is a hit.
 fn record_prediction(
     step: &mut StepForecast,
     prediction: Result<CachePrediction, Error>,
-) -> Option<Vec<OutputValue>> {
+) -> Option<TracedResult> {
     match prediction {
-        Ok(CachePrediction::Hit(outputs)) => {
+        Ok(CachePrediction::Hit(result)) => {
             step.hits += 1;
-            return Some(outputs);
+            return Some(result);
         }
         Ok(CachePrediction::Miss(reasons)) if reasons.is_empty() => {
             step.add_miss(vec![NO_EARLIER_RESULT.to_owned()]);

@@ -205,6 +205,7 @@ pub fn step_inputs(
         &|blobs| source.download_blobs(blobs, store),
         &|references| {
             references.values(&submission.parameters)?;
+            references.artifacts(&submission.context.initial_artifacts())?;
             submission
                 .context
                 .code_snapshot

@@ -6,7 +6,6 @@
 use std::fs::{self, Metadata};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
-use std::sync::Arc;
 
 use dagmar_api::RunLog;
 use dagmar_api::steps::for_each_step;
@@ -15,13 +14,12 @@ use dagmar_run_log::NodeStatus;
 use dagmar_run_log::retry::RetrySelection;
 use dagmar_storage::tree::{self, Entry, EntryKind, StoredContents};
 use dagmar_storage::{BlobStore, hash, regular_file};
-use dagmar_types::artifact_listing::artifacts_in;
+use dagmar_types::artifact::Artifact;
 use dagmar_types::data::display_path;
 use dagmar_types::error::{Code, Error, sanitize, shell_quote};
 use dagmar_types::graph::Task;
 use dagmar_types::ids::RunId;
 use dagmar_types::time::WallTime;
-use dagmar_types::value::Value;
 
 use crate::Project;
 
@@ -51,7 +49,7 @@ pub(crate) fn check_live_retry(
             let ended = WallTime(last.started_at.0 + last.duration.0 as i64);
             let mut task = task.clone();
             task.catalog.get = task.recorded_input_patterns(&|name| last.parameter(name).cloned());
-            let files = overwritten_by(project, &task, &last.parameters)?;
+            let files = overwritten_by(project, &task, &last.artifacts)?;
             if let Some(file) = files.iter().find(|file| file.modified_at > ended) {
                 return Err(edited_error(&file.name, run));
             }
@@ -64,10 +62,10 @@ pub(crate) fn check_live_retry(
 pub fn check_single_step(
     project: &Project,
     task: &Task,
-    parameters: &[(Arc<str>, Value)],
+    artifacts: &[Artifact],
     from: &RunId,
 ) -> Result<(), Error> {
-    let files = overwritten_by(project, task, parameters)?;
+    let files = overwritten_by(project, task, artifacts)?;
     let Some((UnsavedFile { name: first, .. }, others)) = files.split_first() else {
         return Ok(());
     };
@@ -87,20 +85,19 @@ pub fn check_single_step(
         .with_help("rerun without --from    runs the step with the current files"))
 }
 
-/// The unsaved files that a task would overwrite with the artifacts among its parameters.
+/// The unsaved files that a task would overwrite with these artifacts.
 fn overwritten_by(
     project: &Project,
     task: &Task,
-    parameters: &[(Arc<str>, Value)],
+    artifacts: &[Artifact],
 ) -> Result<Vec<UnsavedFile>, Error> {
-    let available = artifacts_in(parameters);
-    if available.is_empty() {
+    if artifacts.is_empty() {
         return Ok(Vec::new());
     }
     let store = BlobStore::open(&project.catalog())?;
     let stored = StoredContents::new(&store);
     let directory = task_directory(task, project.root());
-    let entries = tree::select_all(&store, &available, &task.catalog.get)?;
+    let entries = tree::select_all(&store, artifacts, &task.catalog.get)?;
     Ok(entries
         .iter()
         .filter_map(|entry| unsaved_file(&stored, entry, &directory))

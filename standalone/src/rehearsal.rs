@@ -14,12 +14,12 @@ use dagmar_state_types::effect::{ApplyOutput, Effect};
 use dagmar_state_types::payload::{Payload, encode_parameters};
 use dagmar_state_types::reply::Reply;
 use dagmar_state_types::ruleset::Ruleset;
+use dagmar_storage::trace::TracedResult;
 use dagmar_types::graph::{self, CompositeMode, Graph, PLACEMENT_WILDCARD};
 use dagmar_types::ids::{Fence, Incarnation, LogIndex, RunNo, Session, Term, WorkerId};
 use dagmar_types::lease::{Outcome, TrialStatus};
 use dagmar_types::limits::LOCAL_STATE_BYTES_MAX;
 use dagmar_types::namespace::Namespace;
-use dagmar_types::output::OutputValue;
 use dagmar_types::time::{LogTime, Span, WallTime};
 
 const WORKER: WorkerId = WorkerId(1);
@@ -68,14 +68,15 @@ impl Rehearsal {
         self.requests.pop()
     }
 
-    pub fn succeed(&mut self, fence: Fence, outputs: Vec<OutputValue>) {
+    pub fn succeed(&mut self, fence: Fence, result: TracedResult) {
         let outcome = Outcome {
             fence,
             status: TrialStatus::Succeeded,
             started_at: WallTime::default(),
             duration: Span::default(),
-            outputs,
-            metadata: Default::default(),
+            outputs: result.outputs,
+            artifacts: result.artifacts,
+            metadata: result.metadata,
             log: None,
             last_lines: "".into(),
             usage: None,

@@ -246,6 +246,7 @@ fn needed_blobs(
     // Each call on `references` adds all blobs that are reachable from its argument.
     let uses = BlobUses::collect(store, |references| {
         references.values(&record.initial_parameters)?;
+        references.artifacts(&record.context.initial_artifacts())?;
         for replaced in &context.replaced_snapshots {
             if let Some(root) = replaced.snapshot {
                 references.tree(root)?;
@@ -256,7 +257,7 @@ fn needed_blobs(
             references.trace(*trace)?;
         }
         for value in plan.frame_values() {
-            references.value("", value)?;
+            references.value(value)?;
         }
         for root in checkpoints.values() {
             references.tree(*root)?;

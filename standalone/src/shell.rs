@@ -76,7 +76,8 @@ impl StepShell {
         }
 
         let graph = graph::encode(&step.graph).into();
-        let recorded = Submission::from_record(record, graph, new_request_id()?);
+        let mut recorded = Submission::from_record(record, graph, new_request_id()?);
+        recorded.context.given_artifacts = step.given_artifacts();
         let mut submission = Submission {
             parameters: step.parameters,
             ..recorded

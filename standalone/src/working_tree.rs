@@ -18,12 +18,12 @@ use dagmar_runs::dry_run::CacheForecast;
 use dagmar_runs::{SecretLookups, WorkingTree};
 use dagmar_storage::trace::{FileHashes, Salt, StepKey};
 use dagmar_submission::local_images;
+use dagmar_types::artifact::Artifact;
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{Graph, LocalCapacity, Task};
 use dagmar_types::ids::RunId;
 use dagmar_types::inputs::InputChange;
-use dagmar_types::value::Value;
 
 use crate::kept_files::{KeptFiles, UnknownFile};
 use crate::power_loss::{REPEAT_ASSUMPTION, ended_runs};
@@ -46,10 +46,10 @@ impl LocalWorker for StandaloneBackend {
     fn check_step_inputs(
         &self,
         task: &Task,
-        parameters: &[(Arc<str>, Value)],
+        artifacts: &[Artifact],
         from: &RunId,
     ) -> Result<(), Error> {
-        overwrite_checks::check_single_step(&self.project, task, parameters, from)
+        overwrite_checks::check_single_step(&self.project, task, artifacts, from)
     }
 }
 

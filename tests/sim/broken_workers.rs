@@ -176,6 +176,7 @@ impl World {
             started_at: WallTime(0),
             duration: process.duration,
             outputs: Vec::new(),
+            artifacts: Vec::new(),
             metadata: Default::default(),
             log: None,
             last_lines: "".into(),

@@ -375,7 +375,7 @@ impl Executor {
             let value = random.pick(&["[1, 2]", "[]", "\"a value of some length\"", "7"]);
             let way = random.pick(&[OutputSource::File, OutputSource::Variable]);
             OutputValue {
-                key: name.into(),
+                name: name.into(),
                 value: Value::infer(value),
                 source: way,
             }
@@ -520,6 +520,7 @@ pub fn outcome(fence: Fence, ending: TrialStatus, started_at: BootTime) -> Outco
         started_at: wall_time(started_at),
         duration: Span::from_millis(1),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),

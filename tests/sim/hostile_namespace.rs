@@ -311,7 +311,7 @@ impl World {
     fn exit(&mut self, fence: Fence, status: TrialStatus) -> Option<Command> {
         let process = self.processes.remove(&fence)?;
         let no_section = OutputValue {
-            key: "document".into(),
+            name: "document".into(),
             value: Value::from_raw_json("null"),
             source: OutputSource::File,
         };
@@ -321,6 +321,7 @@ impl World {
             started_at: WallTime(0),
             duration: Span::from_secs(process.age),
             outputs: vec![no_section],
+            artifacts: Vec::new(),
             metadata: Default::default(),
             log: None,
             last_lines: "".into(),

@@ -11,6 +11,7 @@ use dagmar_run_log::{NodeRecord, RunLogEntry, RunRecord, unfold};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::error::{Error, sanitize};
 use dagmar_types::ids::{Digest, RunId};
+use dagmar_types::metadata::GlobalHashes;
 use dagmar_types::step_path::format_step_path;
 use serde_json::{Map, Value as Json};
 
@@ -99,15 +100,14 @@ fn is_kept(step: &NodeRecord, run: &RunRecord) -> bool {
 }
 
 /// The names in the record of a step for which the program has other values.
-fn differing_names<'r>(record: &'r str, own: &Hashes) -> Vec<&'r str> {
-    let mut lines = record.lines();
-    let salt = lines.next().unwrap_or_default();
+fn differing_names<'r>(record: &'r GlobalHashes, own: &Hashes) -> Vec<&'r str> {
+    let GlobalHashes { salt, hashes } = record;
     let mut names = Vec::new();
-    for (hash, name) in lines.filter_map(|line| line.split_once(' ')) {
+    for (name, hash) in hashes {
         if let Some(unsalted) = own.get(name).and_then(Json::as_str) {
             let salted = Digest::of(format!("{salt}{unsalted}").as_bytes());
             if !salted.to_string().starts_with(hash) {
-                names.push(name);
+                names.push(name.as_str());
             }
         }
     }

@@ -19,7 +19,7 @@ use crate::render::changed_files::ChangedProjectFiles;
 use crate::render::failure_report::Failures;
 use crate::render::gpu_advice::{self, GpuAdvice};
 use crate::render::restored_steps::RestoredSteps;
-use crate::render::unstored_files::UnstoredFiles;
+use crate::render::unstored_files::UnstoredReport;
 use crate::render::{self, progress};
 use crate::session::{RunTarget, Session, print_line, print_lines};
 
@@ -151,7 +151,7 @@ fn print_advice(
     let run = &summary.run_id;
 
     let mut failures = Failures::default();
-    let mut unstored = UnstoredFiles::default();
+    let mut unstored = UnstoredReport::default();
     let mut changed = ChangedProjectFiles::default();
     let mut restored = RestoredSteps::default();
     let mut cache = CacheReport::of(summary);

@@ -3,12 +3,10 @@
 //!
 //! The caller passes each step of the run log to `push`, and then prints `lines`.
 
-use std::sync::Arc;
-
 use dagmar_run_log::NodeRecord;
 use dagmar_types::artifact::Artifact;
 use dagmar_types::formatting::format_artifact;
-use dagmar_types::value::Value;
+use dagmar_types::formatting::format_first_names;
 
 use super::map_items::RowLimit;
 use super::table::{Cell, Table};
@@ -36,8 +34,8 @@ impl Files {
         };
 
         // An input reads "from DIR", because the step may have selected only some of its files.
-        let inputs = list_files(&attempt.parameters, "from ");
-        let outputs = list_files(&node.outputs, "");
+        let inputs = list_files(&attempt.artifacts, "from ");
+        let outputs = list_files(&node.artifacts, "");
         let unstored = unstored_files::unstored_files(node);
         if inputs.is_empty() && outputs.is_empty() && unstored.is_empty() {
             return;
@@ -76,13 +74,11 @@ impl Files {
     }
 }
 
-/// The artifacts among these entries: `a.csv (1.2 kB), images/ (20 files, 3.0 MB) and 4 more`.
+/// `a.csv (1.2 kB), images/ (20 files, 3.0 MB) and 4 more`.
 /// `tree_prefix` precedes each directory.
-fn list_files(entries: &[(Arc<str>, Value)], tree_prefix: &str) -> String {
-    let files: Vec<Artifact> = entries
-        .iter()
-        .filter_map(|(name, value)| Artifact::from_output(name, value))
-        .collect();
+fn list_files(artifacts: &[Artifact], tree_prefix: &str) -> String {
+    let mut files = Vec::from_iter(artifacts);
+    files.sort_by_key(|artifact| artifact.path());
     let mut names = Vec::new();
     for artifact in files.iter().take(LISTED_MAX) {
         let prefix = if matches!(artifact, Artifact::Tree(_)) {
@@ -93,8 +89,5 @@ fn list_files(entries: &[(Arc<str>, Value)], tree_prefix: &str) -> String {
         let name = escaped(&format_artifact(artifact));
         names.push(format!("{prefix}{name}"));
     }
-    match files.len() - names.len() {
-        0 => names.join(", "),
-        more => format!("{} and {more} more", names.join(", ")),
-    }
+    format_first_names(&names, files.len() as u64)
 }

@@ -6,13 +6,11 @@
 use std::path::{Path, PathBuf};
 
 use dagmar_run_log::{NodeRecord, RunLogEntry};
-use dagmar_types::artifact::path_in_key;
 use dagmar_types::changed_files::ChangedFiles;
 use dagmar_types::data::{display_path, references_in};
 use dagmar_types::step_path::format_step_path;
 
 use super::text::escaped;
-use super::unstored_files::unstored_files;
 
 const FILES_MAX: usize = 10;
 
@@ -34,14 +32,11 @@ impl ChangedProjectFiles {
         let RunLogEntry::Node(node) = entry else {
             return;
         };
-        // A composite only repeats the outputs of its steps.
-        if node.frame_count > 0 || self.has_more {
+        if self.has_more {
             return;
         }
-        for (key, _) in &node.outputs {
-            let Some(ChangedFiles { first, last }) = ChangedFiles::from_key(key) else {
-                continue;
-            };
+        for ChangedFiles { first, last, .. } in &node.metadata.changed_files {
+            let [first, last] = [first, last].map(|path| Path::new(&**path));
             let mut files = display_path(first);
             if first != last {
                 files = format!("files from {files} to {}", display_path(last));
@@ -84,14 +79,17 @@ impl ChangedProjectFiles {
 /// Whether a step has put or returned a file of the project, or a directory around it. Those have
 /// names relative to the step's directory, so only the ends of the paths can be compared.
 fn is_stored(node: &NodeRecord, file: &Path) -> bool {
-    let file_name = file.file_name().unwrap_or_default().to_string_lossy();
-    if unstored_files(node).contains(&*file_name) {
+    let unstored = node.metadata.unstored_files.iter();
+    let mut unstored = unstored.flat_map(|files| &files.largest);
+    if unstored.any(|unstored| file.ends_with(&unstored.path)) {
         return false;
     }
 
     let mut names = Vec::new();
-    for (key, value) in &node.outputs {
-        names.extend(path_in_key(key).map(PathBuf::from));
+    for artifact in &node.artifacts {
+        names.push(PathBuf::from(artifact.path()));
+    }
+    for (_, value) in &node.outputs {
         for data in references_in(value) {
             names.extend(data.name().map(Path::to_path_buf));
         }

@@ -8,7 +8,6 @@ use dagmar_compiler::diagram::escape_xml;
 use dagmar_run_log::display::{describe_references, format_time};
 use dagmar_run_log::watch::Explanation;
 use dagmar_run_log::{RunRecord, RunSummary};
-use dagmar_types::artifact::Artifact;
 use dagmar_types::formatting::{format_artifact, format_span_short};
 use dagmar_types::ids::RunId;
 use dagmar_types::parameter::is_hidden;
@@ -70,15 +69,13 @@ pub fn summary(out: &mut impl Write, run: &RunSummary, record: &RunRecord) -> io
         .initial_parameters
         .iter()
         .filter(|(name, _)| !is_hidden(name));
-    rows.extend(
-        parameters.map(|(name, value)| match Artifact::from_output(name, value) {
-            Some(artifact) => ("artifact".to_owned(), format_artifact(&artifact)),
-            None => (
-                name.to_string(),
-                describe_references(value).raw_json().to_owned(),
-            ),
-        }),
-    );
+    for (name, value) in parameters {
+        let value = describe_references(value);
+        rows.push((name.to_string(), value.raw_json().to_owned()));
+    }
+    for artifact in record.context.initial_artifacts() {
+        rows.push(("artifact".to_owned(), format_artifact(&artifact)));
+    }
     out.write_all(b"<table>\n")?;
     for (name, value) in rows.iter().filter(|(_, value)| !value.trim().is_empty()) {
         let name = escape_xml(name);

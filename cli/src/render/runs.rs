@@ -12,13 +12,12 @@ use dagmar_run_log::{
     AttemptRecord, AttemptStatus, NodeRecord, NodeStatus, RunLogEntry, RunRecord, RunState,
     RunStatus, RunSummary, display,
 };
-use dagmar_types::artifact::Artifact;
 use dagmar_types::cache_status::CacheStatus;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::context::{CodeIdentity, Submitter};
 use dagmar_types::data::DataRef;
 use dagmar_types::formatting::{
-    format_artifact, format_bytes, format_count, format_cpus, format_gpus, format_span_short,
+    format_bytes, format_count, format_cpus, format_gpus, format_span_short,
 };
 use dagmar_types::graph::decode_result;
 use dagmar_types::step_path::format_step_path;
@@ -686,9 +685,6 @@ impl Origin<'_> {
 }
 
 fn format_parameter(name: &str, value: &Value) -> String {
-    if let Some(artifact) = Artifact::from_output(name, value) {
-        return escaped(&format_artifact(&artifact));
-    }
     let width = if DataRef::from_value(value).is_some() {
         DATA_WIDTH_MAX
     } else {

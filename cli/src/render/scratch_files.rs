@@ -22,8 +22,10 @@ pub struct ScratchReport {
 
 impl ScratchReport {
     pub fn push(&mut self, node: &NodeRecord) {
-        let ScratchFiles { kept, dropped } = ScratchFiles::from_outputs(&node.outputs);
-        if let Some(TreeRef { files, size, .. }) = kept {
+        let Some(ScratchFiles { kept, dropped }) = node.metadata.scratch_files.as_deref() else {
+            return;
+        };
+        if let Some(TreeRef { files, size, .. }) = *kept {
             self.kept_files = self.kept_files.saturating_add(files);
             self.kept_bytes = self.kept_bytes.saturating_add(size);
         }

@@ -15,13 +15,13 @@ const HINT: &str =
     "  fix    return dg.File(PATH) from the task, or in YAML add catalog: {put: [PATH]}";
 
 #[derive(Debug, Default)]
-pub struct UnstoredFiles {
+pub struct UnstoredReport {
     steps: Vec<String>,
     omitted: usize,
     items: Items,
 }
 
-impl UnstoredFiles {
+impl UnstoredReport {
     pub fn push(&mut self, entry: &RunLogEntry) {
         self.items.push(entry);
         let RunLogEntry::Node(node) = entry else {
@@ -58,5 +58,6 @@ impl UnstoredFiles {
 
 /// The files that a step discarded; empty if there are none.
 pub fn unstored_files(node: &NodeRecord) -> String {
-    escaped(node.metadata.unstored_files.as_deref().unwrap_or_default())
+    let files = node.metadata.unstored_files.as_ref();
+    files.map_or_else(String::new, |files| escaped(&files.to_string()))
 }

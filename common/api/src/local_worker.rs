@@ -4,12 +4,11 @@
 //! builds a submission gets it from `RunService::local_worker`, which returns None for a cluster.
 
 use std::path::Path;
-use std::sync::Arc;
 
+use dagmar_types::artifact::Artifact;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{LocalCapacity, Task};
 use dagmar_types::ids::RunId;
-use dagmar_types::value::Value;
 
 /// The embedded worker of a directory, which can run steps in the caller's working tree.
 pub trait LocalWorker {
@@ -27,7 +26,7 @@ pub trait LocalWorker {
     fn check_step_inputs(
         &self,
         task: &Task,
-        parameters: &[(Arc<str>, Value)],
+        artifacts: &[Artifact],
         from: &RunId,
     ) -> Result<(), Error>;
 }

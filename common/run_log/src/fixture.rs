@@ -3,13 +3,18 @@
 use std::sync::Arc;
 
 use dagmar_types::cache_status::{CacheStatus, ReplayStatus};
+use dagmar_types::changed_files::ChangedFiles;
 use dagmar_types::context::{CodeIdentity, ExecutorConfig, RunContext, Submitter};
+use dagmar_types::data::TreeRef;
 use dagmar_types::ids::{Digest, Fence, LogIndex, RunId};
 use dagmar_types::lease::{ExitReason, LogRange};
+use dagmar_types::metadata::GlobalHashes;
 use dagmar_types::metadata::{MetadataFields, StepAdoption, StepMetadata};
 use dagmar_types::race::Race;
+use dagmar_types::scratch_files::ScratchFiles;
 use dagmar_types::step_metrics::{LastValue, MetricSummary};
 use dagmar_types::time::{Span, WallTime};
+use dagmar_types::unstored_files::{UnstoredFile, UnstoredFiles};
 use dagmar_types::usage::{GpuUsage, ResourceUsage};
 use dagmar_types::value::Value;
 
@@ -100,6 +105,7 @@ pub fn plain_node(path: &str) -> NodeRecord {
         attempts: Vec::new(),
         end_index: Some(LogIndex(3)),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         exported: Vec::new(),
         frame_count: 0,
@@ -141,6 +147,7 @@ pub fn attempt(number: u32, reason: Option<ExitReason>) -> AttemptRecord {
             requested_memory: 0,
         }),
         parameters: values(&[("x", "1")]),
+        artifacts: Vec::new(),
         grant_index: LogIndex(4),
         record_index: LogIndex(5),
         ranks: Vec::new(),
@@ -217,7 +224,27 @@ pub fn full_metadata() -> StepMetadata {
             reason: "loaded by hand".into(),
             adopted_at: WallTime(3),
         })),
-        unstored_files: Some("a.log (10 bytes)".into()),
+        changed_files: vec![ChangedFiles {
+            first: "a.csv".into(),
+            last: "b.csv".into(),
+            step: "load".into(),
+        }],
+        unstored_files: Some(Box::new(UnstoredFiles {
+            largest: vec![UnstoredFile {
+                path: "a.log".into(),
+                size: 10,
+            }],
+            count: 1,
+        })),
+        scratch_files: Some(Box::new(ScratchFiles {
+            kept: Some(TreeRef {
+                root: Digest([3; 32]),
+                hash: Digest([4; 32]),
+                files: 5,
+                size: 6,
+            }),
+            dropped: Some("core (over the limit of the run)".into()),
+        })),
         cold_start: Some("torch".into()),
         gpu: Some(Box::new(GpuUsage {
             model: "NVIDIA H200".into(),
@@ -227,7 +254,10 @@ pub fn full_metadata() -> StepMetadata {
             peak_memory_bytes: 12_000_000_000,
         })),
         has_missed_gpu: true,
-        globals: Some("00ff\n1a2b3c4d config.RATE".into()),
+        globals: Some(Box::new(GlobalHashes {
+            salt: "00ff".into(),
+            hashes: [("config.RATE".into(), "1a2b3c4d".into())].into(),
+        })),
         exception: Some("['builtins:KeyError']".into()),
         races: vec![Race {
             path: "best.pt".into(),

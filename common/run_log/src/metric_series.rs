@@ -301,6 +301,7 @@ mod tests {
             last_lines: "".into(),
             usage: None,
             parameters: Vec::new(),
+            artifacts: Vec::new(),
             grant_index: LogIndex(1),
             record_index: LogIndex(2),
             ranks: Vec::new(),

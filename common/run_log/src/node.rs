@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use bincode::{Decode, Encode};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::context::{CodeIdentity, ProjectEdit, RunContext};
 use dagmar_types::ids::{Digest, LogIndex};
 use dagmar_types::lease::{ExitReason, LogRange};
@@ -102,11 +103,12 @@ pub struct NodeRecord {
     pub attempts: Vec<AttemptRecord>,
     /// The log entry that ended the node.
     pub end_index: Option<LogIndex>,
-    /// What the node produced, by the keys of [`dagmar_types::output`].
+    /// The values that the node has returned, sorted by name.
     pub outputs: Vec<(Arc<str>, Value)>,
     /// Outputs that came as exported variables: a map keeps the last item's value of them, and
     /// makes lists of all others.
     pub exported: Vec<Arc<str>>,
+    pub artifacts: Vec<Artifact>,
     pub metadata: StepMetadata,
     /// The number of frames of a composite.
     pub frame_count: u32,
@@ -221,13 +223,15 @@ pub struct AttemptRecord {
     pub last_lines: Arc<str>,
     /// None until the attempt has ended, and if nothing was measured.
     pub usage: Option<ResourceUsage>,
-    /// The parameters and artifacts that the attempt was given, sorted by name.
+    /// The parameters that the attempt was given, sorted by name.
     ///
     /// For a step that has `with`, the parameters are those that `with` lists. For other steps, they
     /// are all except the run's initial ones and the item of a map, which is the label of the frame.
     /// If these exceed [`dagmar_types::limits::ATTEMPT_PARAMETERS_BYTES_MAX`], the ones in an earlier record
     /// of the same frame are left out. The values of `${name}` placeholders are always included.
     pub parameters: Vec<(Arc<str>, Value)>,
+    /// The artifacts of earlier steps that its patterns may have matched.
+    pub artifacts: Vec<Artifact>,
     /// The entry of the Raft log that granted the lease.
     pub grant_index: LogIndex,
     /// The entry of the Raft log that recorded the outcome; 0 while the attempt is running.

@@ -50,6 +50,7 @@ impl AttemptRecord {
             worker: self.worker.clone(),
             last_lines: self.last_lines.clone(),
             parameters: Vec::new(),
+            artifacts: Vec::new(),
             ranks: Vec::new(),
             ..*self
         };

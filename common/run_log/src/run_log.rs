@@ -404,6 +404,7 @@ fn matches_folded_node(node: &NodeRecord, frame: &FrameRecord, folded: &NodeReco
         end_index,
         outputs,
         exported,
+        artifacts,
         metadata,
         frame_count,
         approval,
@@ -415,6 +416,7 @@ fn matches_folded_node(node: &NodeRecord, frame: &FrameRecord, folded: &NodeReco
         && *end_index == folded.end_index
         && *outputs == folded.outputs
         && *exported == folded.exported
+        && *artifacts == folded.artifacts
         && *metadata == folded.metadata
         && *frame_count == folded.frame_count
         && *approval == folded.approval

@@ -14,6 +14,7 @@ use std::sync::Arc;
 
 use self::critical_path::{Lateness, NodeEnd, critical_nodes};
 pub use self::time_range::TimeRange;
+use dagmar_types::artifact::Artifact;
 use dagmar_types::graph::{Graph, NodeKind, Section, StepKind};
 use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo};
 use dagmar_types::metadata::StepMetadata;
@@ -72,6 +73,7 @@ pub struct TimelineRow {
     pub ended_at: Option<WallTime>,
     pub attempts: Vec<AttemptRecord>,
     pub outputs: Vec<(Arc<str>, Value)>,
+    pub artifacts: Vec<Artifact>,
     pub metadata: StepMetadata,
     pub frame_count: u32,
     /// The steps inside a composite or a frame, by status.
@@ -623,6 +625,7 @@ fn node_row(node: NodeRecord, generation_start: WallTime) -> TimelineRow {
         path: node.path,
         attempts: node.attempts,
         outputs: node.outputs,
+        artifacts: node.artifacts,
         metadata: node.metadata,
         ..TimelineRow::default()
     }

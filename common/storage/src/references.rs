@@ -228,14 +228,27 @@ impl<'a> References<'a> {
     }
 
     pub fn values(&mut self, values: &[(Arc<str>, Value)]) -> Result<(), Error> {
-        for (key, value) in values {
-            self.value(key, value)?;
+        for (_, value) in values {
+            self.value(value)?;
         }
         Ok(())
     }
 
-    /// Visits the trace and the environment of a step.
+    pub fn artifacts(&mut self, artifacts: &[Artifact]) -> Result<(), Error> {
+        for artifact in artifacts {
+            match artifact {
+                Artifact::File(file) => self.file(&file.content()),
+                Artifact::Tree(artifact) => self.tree(artifact.tree.root)?,
+            }
+        }
+        Ok(())
+    }
+
+    /// Visits the trace, the environment and the scratch files of a step.
     pub fn metadata(&mut self, metadata: &StepMetadata) -> Result<(), Error> {
+        if let Some(files) = metadata.kept_scratch_files() {
+            self.tree(files.root)?;
+        }
         if let Some(blob) = metadata.environment {
             self.blob(blob);
         }
@@ -243,15 +256,11 @@ impl<'a> References<'a> {
     }
 
     /// Visits what a parameter or an output refers to.
-    pub fn value(&mut self, key: &str, value: &Value) -> Result<(), Error> {
+    pub fn value(&mut self, value: &Value) -> Result<(), Error> {
         if let Some(copies) = &mut self.value_copies {
             copies.extend(large_value::copy_digest(value));
         }
-        match Artifact::from_output(key, value) {
-            Some(Artifact::File(file)) => self.file(&file.content()),
-            Some(Artifact::Tree(artifact)) => self.add_listing(artifact.tree.root),
-            None => self.add_data_in(value),
-        }
+        self.add_data_in(value);
         self.read_when_due()
     }
 
@@ -331,8 +340,9 @@ impl<'a> References<'a> {
         let results = RecordedResults::load(self.source, blob)?;
         for step in results.steps.values() {
             for output in &step.outputs {
-                self.value(&output.key, &output.value)?;
+                self.value(&output.value)?;
             }
+            self.artifacts(&step.artifacts)?;
             self.metadata(&step.metadata)?;
         }
         Ok(())

@@ -26,7 +26,7 @@ pub struct RecordedResults {
     pub run: String,
     /// The [`fingerprint`]s of the run's initial parameters.
     pub parameters: SortedMap<Arc<str>, Digest>,
-    /// The [`fingerprint`]s of all values and artifacts of the run. The record of a step may omit
+    /// The fingerprints of all values and artifacts of the run. The record of a step may omit
     /// some of those that it saw.
     pub known_values: SortedSet<Digest>,
     /// By dot path.
@@ -38,12 +38,14 @@ pub struct RecordedResults {
 pub struct RecordedStep {
     /// None if the step has succeeded.
     pub failure: Option<ExitReason>,
-    /// Sorted by key.
+    /// Sorted by name.
     pub outputs: Vec<OutputValue>,
+    pub artifacts: Vec<Artifact>,
     /// Without the statuses of the cache and of a replay.
     pub metadata: StepMetadata,
-    /// The [`fingerprint`]s of the artifacts and of the values from other steps that it was given.
+    /// The [`fingerprint`]s of the values from other steps that it was given.
     pub inputs: SortedMap<Arc<str>, Digest>,
+    pub input_artifacts: Vec<Artifact>,
     /// The labels of the items of its maps.
     pub items: Vec<Arc<str>>,
     /// The names under which it sees the indices of its maps and loops.
@@ -52,20 +54,20 @@ pub struct RecordedStep {
     pub is_redefined: bool,
 }
 
-/// Identifies a named value or artifact, wherever its data is stored.
-pub fn fingerprint(key: &str, value: &Value) -> Digest {
-    let identity = match Artifact::from_output(key, value) {
-        Some(artifact) => artifact.hash().to_string(),
-        None => data::identity(&large_value::comparable(value))
-            .raw_json()
-            .to_owned(),
-    };
-    Digest::of(format!("{key}\0{identity}").as_bytes())
+/// Identifies a named value, wherever its data is stored.
+pub fn fingerprint(name: &str, value: &Value) -> Digest {
+    let identity = data::identity(&large_value::comparable(value));
+    Digest::of(format!("{name}\0{}", identity.raw_json()).as_bytes())
+}
+
+/// Identifies an artifact, wherever its files are stored.
+pub fn artifact_fingerprint(artifact: &Artifact) -> Digest {
+    Digest::of_encoded(&(artifact.key(), artifact.hash()))
 }
 
 impl MeteredRecord for RecordedResults {
     const KIND: EnvelopeKind = EnvelopeKind::RecordedResults;
-    const VERSION: u16 = 5;
+    const VERSION: u16 = 6;
     const FILE_BYTES_MAX: u64 = 512 << 20;
     const FIELD_BYTES: usize = 80;
 

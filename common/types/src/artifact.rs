@@ -1,30 +1,21 @@
 //! Artifacts: the files that steps pass to each other, and the patterns that select them.
 //!
 //! Artifacts flow between steps like parameters, with the same visibility rules. Only a hash is
-//! passed, as an output of the kind [`OutputKind::File`]: that of one file, or that of the tree of
-//! all files that a pattern has matched.
-//!
-//! The output's value is a line of words: `HASH SIZE` for a file, or `ROOT HASH FILES SIZE` for a
-//! tree, followed by optional flags such as `not-copied`.
+//! passed: that of one file, or that of the tree of all files that a pattern has matched.
 
 use std::path::{Component, Path};
 use std::sync::Arc;
 
+use bincode::de::Decoder;
+use bincode::error::DecodeError;
+use bincode::{Decode, Encode};
 use globset::{GlobBuilder, GlobSet, GlobSetBuilder};
 use thiserror::Error;
 
+use crate::context::{ArtifactRecord, DirectoryRecord};
 use crate::data::{FileContent, FileLocation, TreeRef, is_plain_path};
 use crate::ids::Digest;
 use crate::limits::{PATH_PATTERN_BYTES_MAX, WILDCARD_PATTERNS_MAX};
-use crate::output::{OutputKind, OutputSource, OutputValue};
-use crate::value::Value;
-
-const EXECUTABLE_FLAG: &str = "program";
-const NOT_STORED_FLAG: &str = "not-copied";
-pub(crate) const POSITION_PREFIX: &str = "at=";
-/// Separates the parts of a tree's name, `BASE//HASH_OF_PATHS`. It cannot occur in the path of a
-/// file, so it also tells trees from files.
-const TREE_SEPARATOR: &str = "//";
 
 /// The characters that start the syntax of a glob, including the backslash of an escape.
 const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
@@ -32,24 +23,28 @@ const WILDCARDS: [char; 5] = ['*', '?', '[', '{', '\\'];
 const DELIMITERS: [char; 3] = [']', '}', ','];
 
 /// What one `put` has stored.
-#[derive(Clone, Debug, PartialEq, Eq)]
+///
+/// Lists of artifacts are in order of precedence: where several contain a path, the last one counts.
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode)]
 pub enum Artifact {
     File(ArtifactFile),
     Tree(ArtifactTree),
 }
 
 /// The files that a directory or a pattern has matched.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct ArtifactTree {
     /// The directory to which the paths in the tree are relative. Empty for the step's directory.
     pub base: Arc<str>,
     pub tree: TreeRef,
+    /// The hash of the paths in the tree.
+    pub paths: Digest,
     /// False after `store_copy: false`: the tree lists only the hashes of its files.
     pub is_stored: bool,
 }
 
 /// A single file that a step produced.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct ArtifactFile {
     /// Relative to the directory of its step.
     pub path: Arc<str>,
@@ -60,14 +55,18 @@ pub struct ArtifactFile {
     pub is_stored: bool,
 }
 
-/// The [path](Artifact::path) of the artifact in an output; None for other kinds of outputs.
-pub fn path_in_key(key: &str) -> Option<&str> {
-    let name = OutputKind::File.name_in(key)?;
-    Some(
-        name.split_once(TREE_SEPARATOR)
-            .map_or(name, |(base, _)| base),
-    )
+/// An artifact replaces an earlier one with the same key. Two trees of one directory have the same
+/// key only if they have the same paths; otherwise both are kept and overlaid.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode)]
+pub struct ArtifactKey<'a> {
+    pub(crate) path: &'a str,
+    pub(crate) paths_in_tree: Option<&'a Digest>,
 }
+
+/// Why a record is not an [`Artifact`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
+#[error("an artifact has an invalid hash, or a path outside the directory of its step")]
+pub struct InvalidArtifact;
 
 /// True for a pattern without wildcards.
 pub fn is_literal(pattern: &str) -> bool {
@@ -143,52 +142,6 @@ fn split_at_wildcard(pattern: &str) -> (String, &str) {
 }
 
 impl ArtifactFile {
-    /// The file as an output. If several items of a map write the same path, the last item wins.
-    pub fn to_output(&self) -> OutputValue {
-        let mut text = format!("{} {}", self.blob, self.size);
-        if self.is_executable {
-            text.extend([" ", EXECUTABLE_FLAG]);
-        }
-        if !self.is_stored {
-            text.extend([" ", NOT_STORED_FLAG]);
-        }
-
-        let key = OutputKind::File.key(&self.path);
-        OutputValue {
-            key,
-            value: Value::text(&text),
-            source: OutputSource::Variable,
-        }
-    }
-
-    /// Reads one output; None if it is not a file, or if its path leaves the step's directory.
-    pub fn from_output(name: &str, value: &Value) -> Option<ArtifactFile> {
-        let path = OutputKind::File
-            .name_in(name)
-            .filter(|path| is_artifact_path(path))?;
-        let text = value.as_text()?;
-        let mut words = text.split(' ');
-        let blob = Digest::from_hex(words.next()?)?;
-        let size = words.next()?.parse().ok()?;
-        let mut file = ArtifactFile {
-            path: path.into(),
-            blob,
-            size,
-            is_executable: false,
-            is_stored: true,
-        };
-        for word in words {
-            match word {
-                EXECUTABLE_FLAG => file.is_executable = true,
-                NOT_STORED_FLAG => file.is_stored = false,
-                // Added by `nest`, and only needed for ordering.
-                _ if word.starts_with(POSITION_PREFIX) => {}
-                _ => return None,
-            }
-        }
-        Some(file)
-    }
-
     pub fn content(&self) -> FileContent {
         let location = if self.is_stored {
             FileLocation::Blob
@@ -204,59 +157,34 @@ impl ArtifactFile {
     }
 }
 
-impl ArtifactTree {
-    /// The tree as an output. `paths`, the hash of the tree's paths, is part of the key. So a later
-    /// tree replaces this one only if it has the same paths; otherwise both are kept and overlaid.
-    pub fn to_output(&self, paths: Digest) -> OutputValue {
-        let TreeRef {
-            root,
-            hash,
-            files,
-            size,
-        } = self.tree;
-        let mut text = format!("{root} {hash} {files} {size}");
-        if !self.is_stored {
-            text.extend([" ", NOT_STORED_FLAG]);
-        }
-
-        let key = OutputKind::File.key(&format!("{}{TREE_SEPARATOR}{paths:.32}", self.base));
-        OutputValue {
-            key,
-            value: Value::text(&text),
-            source: OutputSource::Variable,
-        }
-    }
-
-    pub fn from_output(name: &str, value: &Value) -> Option<ArtifactTree> {
-        let (base, _) = OutputKind::File.name_in(name)?.split_once(TREE_SEPARATOR)?;
-        if !base.is_empty() && !is_artifact_path(base) {
-            return None;
-        }
-        let text = value.as_text()?;
-        let mut words = text.split(' ');
-        let root = Digest::from_hex(words.next()?)?;
-        let hash = Digest::from_hex(words.next()?)?;
-        let files = words.next()?.parse().ok()?;
-        let size = words.next()?.parse().ok()?;
-        let is_stored = !words.any(|word| word == NOT_STORED_FLAG);
-        Some(ArtifactTree {
-            base: base.into(),
-            tree: TreeRef {
-                root,
-                hash,
-                files,
-                size,
-            },
-            is_stored,
-        })
-    }
-}
-
 impl Artifact {
-    /// Reads one output; None if it is not an artifact.
-    pub fn from_output(name: &str, value: &Value) -> Option<Artifact> {
-        let file = ArtifactFile::from_output(name, value).map(Artifact::File);
-        file.or_else(|| ArtifactTree::from_output(name, value).map(Artifact::Tree))
+    pub fn key(&self) -> ArtifactKey<'_> {
+        let paths_in_tree = match self {
+            Artifact::File(_) => None,
+            Artifact::Tree(tree) => Some(&tree.paths),
+        };
+        ArtifactKey {
+            path: self.path(),
+            paths_in_tree,
+        }
+    }
+
+    /// An upper bound of its size in a message and in the log.
+    pub fn bytes(&self) -> usize {
+        match self {
+            Artifact::File(file) => 96 + file.path.len(),
+            Artifact::Tree(tree) => 240 + tree.base.len(),
+        }
+    }
+
+    /// Workers write artifacts to their paths, so every one that comes from outside is checked.
+    fn validated(self) -> Result<Artifact, InvalidArtifact> {
+        let is_whole_directory = matches!(&self, Artifact::Tree(tree) if tree.base.is_empty());
+        if is_whole_directory || is_artifact_path(self.path()) {
+            Ok(self)
+        } else {
+            Err(InvalidArtifact)
+        }
     }
 
     /// The path of the file, or the directory that contains all files of the tree.
@@ -305,47 +233,70 @@ impl Artifact {
     }
 }
 
-/// Appends to an artifact's value which step inside a composite, such as a map, has written it.
-///
-/// When two steps put a file at the same path, the later one in topological order wins. Steps after
-/// a map see all of its artifacts as outputs of the map, so they could not tell which one is later.
-/// The suffix tells them: `at=3.2` means item 3, and within it the step at position 2 of that
-/// order.
-///
-/// Values of other kinds are returned unchanged.
-pub fn nest(name: &str, value: &Value, position: &[u32]) -> Value {
-    if !OutputKind::File.matches(name) {
-        return value.clone();
+impl<Context> Decode<Context> for Artifact {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let artifact = match u32::decode(decoder)? {
+            0 => Artifact::File(Decode::decode(decoder)?),
+            1 => Artifact::Tree(Decode::decode(decoder)?),
+            _ => return Err(DecodeError::Other("an unknown kind of artifact")),
+        };
+        let validated = artifact.validated();
+        validated.map_err(|error| DecodeError::OtherString(error.to_string()))
     }
-    let Some(text) = value.as_text() else {
-        return value.clone();
-    };
-
-    let mut numbers: Vec<String> = position.iter().map(u32::to_string).collect();
-    // An inner composite may have recorded a position already. The outer one goes before it.
-    let (artifact, inner) = text.split_once(POSITION_PREFIX).unwrap_or((&text, ""));
-    if !inner.is_empty() {
-        numbers.push(inner.to_owned());
-    }
-    Value::text(&format!(
-        "{} {POSITION_PREFIX}{}",
-        artifact.trim_end(),
-        numbers.join(".")
-    ))
 }
 
-/// The position that [`nest`] has recorded. Among artifacts of one node, the greater one wins.
-pub fn position(value: &Value) -> Vec<u32> {
-    // The position is the last word of a JSON string, so only the closing quote follows it.
-    let numbers = value
-        .raw_json()
-        .split_once(POSITION_PREFIX)
-        .map_or("", |(_, numbers)| numbers);
-    numbers
-        .trim_end_matches('"')
-        .split('.')
-        .filter_map(|number| number.parse().ok())
-        .collect()
+bincode::impl_borrow_decode!(Artifact);
+
+impl From<&Artifact> for ArtifactRecord {
+    fn from(artifact: &Artifact) -> ArtifactRecord {
+        let mut record = ArtifactRecord {
+            path: artifact.path().to_owned(),
+            sha256: artifact.hash().to_string(),
+            size: artifact.size(),
+            hash_only: !artifact.is_stored(),
+            ..ArtifactRecord::default()
+        };
+        match artifact {
+            Artifact::File(file) => record.executable = file.is_executable,
+            Artifact::Tree(tree) => {
+                record.directory = Some(DirectoryRecord {
+                    file_count: tree.tree.files,
+                    listing: tree.tree.root.to_string(),
+                    paths: tree.paths.to_string(),
+                });
+            }
+        }
+        record
+    }
+}
+
+impl TryFrom<&ArtifactRecord> for Artifact {
+    type Error = InvalidArtifact;
+
+    fn try_from(record: &ArtifactRecord) -> Result<Artifact, InvalidArtifact> {
+        let digest = |text| Digest::from_hex(text).ok_or(InvalidArtifact);
+        let artifact = match &record.directory {
+            None => Artifact::File(ArtifactFile {
+                path: record.path.as_str().into(),
+                blob: digest(&record.sha256)?,
+                size: record.size,
+                is_executable: record.executable,
+                is_stored: !record.hash_only,
+            }),
+            Some(directory) => Artifact::Tree(ArtifactTree {
+                base: record.path.as_str().into(),
+                tree: TreeRef {
+                    root: digest(&directory.listing)?,
+                    hash: digest(&record.sha256)?,
+                    files: directory.file_count,
+                    size: record.size,
+                },
+                paths: digest(&directory.paths)?,
+                is_stored: !record.hash_only,
+            }),
+        };
+        artifact.validated()
+    }
 }
 
 /// True for a valid artifact path: a plain relative path without control characters.
@@ -491,55 +442,50 @@ fn parse_glob(text: &str) -> Result<globset::Glob, PathPatternError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::parameter;
+    use crate::encoding::{decode, encode};
 
-    #[test]
-    fn a_file_is_an_output_that_no_parameter_can_replace() {
-        let plain = ArtifactFile {
-            path: "data/a b.csv".into(),
+    fn file_and_tree(path: &str) -> [Artifact; 2] {
+        let file = ArtifactFile {
+            path: path.into(),
             blob: Digest::of(b"x"),
-            size: 1,
-            is_executable: false,
+            size: u64::MAX,
+            is_executable: true,
+            is_stored: false,
+        };
+        let tree = ArtifactTree {
+            base: path.into(),
+            tree: TreeRef {
+                root: Digest::of(b"root"),
+                hash: Digest::of(b"contents"),
+                files: u64::MAX,
+                size: u64::MAX - 1,
+            },
+            paths: Digest::of(b"paths"),
             is_stored: true,
         };
-        let files = [
-            plain.clone(),
-            ArtifactFile {
-                is_executable: true,
-                ..plain.clone()
-            },
-            ArtifactFile {
-                is_executable: true,
-                is_stored: false,
-                ..plain.clone()
-            },
-        ];
-        for file in files {
-            let output = file.to_output();
-            assert!(OutputKind::File.matches(&output.key) && !parameter::is_name(&output.key));
-            assert_eq!(
-                ArtifactFile::from_output(&output.key, &output.value),
-                Some(file)
-            );
-        }
+        [Artifact::File(file), Artifact::Tree(tree)]
+    }
 
-        let value = plain.to_output().value;
-        assert_eq!(ArtifactFile::from_output("x", &value), None);
-        let key = |path| OutputKind::File.key(path);
-        for path in ["", "../x", "/x", "a/../../x", "a\n", "a/"] {
-            assert_eq!(
-                ArtifactFile::from_output(&key(path), &value),
-                None,
-                "{path:?}"
-            );
+    #[test]
+    fn an_artifact_survives_both_encodings_within_its_size() {
+        for artifact in file_and_tree("data/a b.csv") {
+            let record = ArtifactRecord::from(&artifact);
+            assert!(prost::Message::encoded_len(&record) < artifact.bytes());
+            assert_eq!(Artifact::try_from(&record).as_ref(), Ok(&artifact));
+            assert_eq!(decode::<Artifact>(&encode(&artifact)).ok(), Some(artifact));
         }
+    }
 
-        for value in ["", "x 1", "1"] {
-            assert_eq!(
-                ArtifactFile::from_output(&key("x"), &Value::text(value)),
-                None,
-                "{value:?}"
-            );
+    #[test]
+    fn a_path_that_leaves_the_directory_of_a_step_is_not_decoded() {
+        let [file_without_name, whole_directory] = file_and_tree("");
+        assert!(decode::<Artifact>(&encode(&whole_directory)).is_ok());
+
+        let escaping = ["../x", "/x", "a/../../x", "a\n", "a/"].map(file_and_tree);
+        for artifact in escaping.iter().flatten().chain([&file_without_name]) {
+            let record = ArtifactRecord::from(artifact);
+            assert_eq!(Artifact::try_from(&record), Err(InvalidArtifact));
+            assert!(decode::<Artifact>(&encode(artifact)).is_err(), "{record:?}");
         }
     }
 

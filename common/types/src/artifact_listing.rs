@@ -4,28 +4,10 @@
 //! is in the catalog, where an [`ArtifactLister`] reads it.
 
 use std::path::Path;
-use std::sync::Arc;
 
-use crate::artifact::{self, Artifact};
+use crate::artifact::Artifact;
 use crate::data::FileContent;
 use crate::error::{Code, Error};
-use crate::value::Value;
-
-/// The artifacts among the recorded inputs or outputs of a step, in order of precedence: where
-/// several contain a path, the last one counts.
-pub fn artifacts_in(values: &[(Arc<str>, Value)]) -> Vec<Artifact> {
-    let mut artifacts = Vec::new();
-    for (key, value) in values {
-        if let Some(found) = Artifact::from_output(key, value) {
-            artifacts.push((artifact::position(value), found));
-        }
-    }
-    artifacts.sort_by(|(a, _), (b, _)| a.cmp(b));
-    artifacts
-        .into_iter()
-        .map(|(_, artifact)| artifact)
-        .collect()
-}
 
 pub fn has_tree(artifacts: &[Artifact]) -> bool {
     artifacts

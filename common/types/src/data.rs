@@ -42,7 +42,7 @@ pub enum DataRef {
 }
 
 /// A directory in the catalog.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Encode, Decode)]
 pub struct TreeRef {
     /// The blob that lists the entries and where their contents are stored.
     pub root: Digest,

@@ -14,7 +14,6 @@ use crate::ids::Digest;
 use crate::limits::{
     ENVIRONMENT_VALUE_BYTES_MAX, LARGE_VALUE_BYTES, RESOLVED_BYTES_MAX, VALUES_BYTES_MAX,
 };
-use crate::output::OutputKind;
 use crate::scope::Scope;
 use crate::tagged::Tag;
 use crate::value::Value;
@@ -110,11 +109,7 @@ pub fn claimed_bytes(value: &Value) -> usize {
 /// The texts that a task needs from the catalog before it starts.
 pub fn references_in_scope(scope: &Scope) -> Vec<Digest> {
     let mut digests = Vec::new();
-    scope.for_each(&mut |name, value| {
-        if !OutputKind::File.matches(name) {
-            digests.extend(references_in(value));
-        }
-    });
+    scope.for_each(&mut |_, value| digests.extend(references_in(value)));
     digests
 }
 

@@ -68,5 +68,6 @@ pub mod time;
 pub mod token_lifetimes;
 pub mod trace_ids;
 pub mod tracker_variables;
+pub mod unstored_files;
 pub mod usage;
 pub mod value;

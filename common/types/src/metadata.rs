@@ -1,6 +1,6 @@
-//! What the run log keeps about the result of a step, besides its outputs.
+//! What the run log keeps about the result of a step, besides its outputs and artifacts.
 //!
-//! Later steps see the [outputs](crate::output) of a step, but never its metadata.
+//! Of all this, only the [changed files](crate::changed_files) affect later steps.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut};
@@ -9,12 +9,16 @@ use std::sync::{Arc, LazyLock};
 use bincode::{Decode, Encode};
 
 use crate::cache_status::{CacheStatus, ReplayStatus};
+use crate::changed_files::ChangedFiles;
 use crate::code_identity;
 use crate::collections::{SortedMap, SortedSet};
+use crate::data::TreeRef;
 use crate::ids::{Digest, RunId};
 use crate::race::Race;
+use crate::scratch_files::ScratchFiles;
 use crate::step_metrics::MetricSummary;
 use crate::time::WallTime;
+use crate::unstored_files::UnstoredFiles;
 use crate::usage::GpuUsage;
 
 /// The [`MetadataFields`] of a step. They are allocated only when one is set, and copied only when
@@ -39,15 +43,14 @@ pub struct MetadataFields {
     /// Set if a reproduction has returned a recorded result, which also counts as a cache hit.
     pub replay: Option<Box<ReplayStatus>>,
     pub adoption: Option<Box<StepAdoption>>,
-    /// The files that the step wrote and did not store, as a text for people.
-    pub unstored_files: Option<Arc<str>>,
+    pub changed_files: Vec<ChangedFiles>,
+    pub unstored_files: Option<Box<UnstoredFiles>>,
+    pub scratch_files: Option<Box<ScratchFiles>>,
     /// Why a Python step has repeated imports: it was not forked, or its fork server lacked a package.
     pub cold_start: Option<Arc<str>>,
-    /// Salted hashes of the Python globals that the step's code names: a line with the salt, and a
-    /// line `HASH NAME` for each.
-    pub globals: Option<Arc<str>>,
-    /// What a failed step inside a call has raised, for the function that waits for it. The text is
-    /// written and read by `sdk/python/src/dagmar/runtime/exceptions.py`.
+    pub globals: Option<Box<GlobalHashes>>,
+    /// What a failed step inside a call has raised, for the function that waits for it. Only
+    /// `sdk/python/src/dagmar/runtime/exceptions.py` writes and reads this text.
     pub exception: Option<Arc<str>>,
     /// The races with steps that had ended before this one, errors first.
     pub races: Vec<Race>,
@@ -57,6 +60,14 @@ pub struct MetadataFields {
     /// The paths that the step asked to store while it ran. Its worker turns them into artifacts,
     /// so they never leave the worker.
     pub requested_files: SortedSet<String>,
+}
+
+/// Salted hashes of the Python globals that the code of a step names.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct GlobalHashes {
+    pub salt: String,
+    /// The first hexadecimal digits of each hash, by the name of the global.
+    pub hashes: SortedMap<String, String>,
 }
 
 /// The record that a user has declared a step to have succeeded, for example after its work was
@@ -104,7 +115,9 @@ impl StepMetadata {
             environment: self.environment,
             gpu: self.gpu.clone(),
             has_missed_gpu: self.has_missed_gpu,
+            changed_files: self.changed_files.clone(),
             unstored_files: self.unstored_files.clone(),
+            scratch_files: self.scratch_files.clone(),
             globals: self.globals.clone(),
             exception: self.exception.clone(),
             races: self.races.clone(),
@@ -146,6 +159,10 @@ impl MetadataFields {
         self.code_identities.get(code_identity::IMAGE).cloned()
     }
 
+    pub fn kept_scratch_files(&self) -> Option<TreeRef> {
+        self.scratch_files.as_ref()?.kept
+    }
+
     pub fn has_restored_checkpoint(&self) -> bool {
         self.code_identities.contains_key(code_identity::CHECKPOINT)
     }
@@ -162,7 +179,9 @@ impl MetadataFields {
             cache,
             replay,
             adoption,
+            changed_files,
             unstored_files,
+            scratch_files,
             cold_start,
             exception,
             globals,
@@ -186,12 +205,23 @@ impl MetadataFields {
             add(gpu.model.len());
             add(gpu.driver.len());
         }
-        for text in unstored_files
-            .iter()
-            .chain(cold_start)
-            .chain(exception)
-            .chain(globals)
-        {
+        for files in changed_files {
+            add(files.bytes());
+        }
+        for file in unstored_files.iter().flat_map(|files| &files.largest) {
+            add(file.path.len());
+        }
+        if let Some(files) = scratch_files {
+            add(size_of_val(&files.kept));
+            add(files.dropped.as_ref().map_or(0, String::len));
+        }
+        if let Some(globals) = globals {
+            add(globals.salt.len());
+            for (name, hash) in &globals.hashes {
+                add(name.len() + hash.len());
+            }
+        }
+        for text in cold_start.iter().chain(exception) {
             add(text.len());
         }
         for race in races {

@@ -8,11 +8,11 @@
 /// A change to what `apply` does with existing commands needs a new level, and a branch that keeps
 /// the old behavior for logs of lower levels. A constant can change without one, because its value
 /// is in the log.
-pub const LEVEL: u32 = 11;
+pub const LEVEL: u32 = 12;
 
 /// The lowest level at which this build can replay and lead. It is normally that of the previous
 /// release, so that the coordinators of a cluster can be upgraded one at a time.
-pub const LEVEL_MIN: u32 = 11;
+pub const LEVEL_MIN: u32 = 12;
 
 /// Stands in for the next level in tests of upgrades. It adds one command and one graph key, both
 /// without effect. No release gets this number, so a real later level is never mistaken for it.

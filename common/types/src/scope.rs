@@ -1,7 +1,7 @@
-//! The parameters that a step sees: a persistent map whose join prefers the higher rank.
+//! The parameters and files that a step sees: a persistent map whose join prefers the higher rank.
 //!
 //! The map is a treap with hashes of the keys as priorities. Its shape depends only on the set of
-//! names, not on their order of arrival, so a join can skip subtrees that both sides share.
+//! keys, not on their order of arrival, so a join can skip subtrees that both sides share.
 //!
 //! Each step adds its outputs to the map that it saw, and a step with several predecessors joins
 //! their maps. The writer that is later in topological order wins, so the result does not depend on
@@ -10,28 +10,115 @@
 use std::cmp::Ordering;
 use std::sync::Arc;
 
-use crate::artifact::{self, Artifact};
-use crate::changed_files;
-use crate::collections::SortedMap;
-use crate::output::OutputKind;
-use crate::value::Value;
+use bincode::{Decode, Encode};
 
-/// A visitor of all values of a scope, with the number of frames around each and its rank.
-type Visit<'v> = dyn FnMut(&Arc<str>, u32, Rank, &Value) + 'v;
+use crate::artifact::{Artifact, ArtifactKey};
+use crate::changed_files::ChangedFiles;
+use crate::collections::SortedMap;
+use crate::value::Value;
 
 /// The position of a node in the order of its section; of two writers the higher one is seen.
 pub type Rank = u32;
 
-/// An immutable map from name to rank and value. Clones and versions share memory.
+/// One thing that a step passes on to later steps.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum ScopeEntry {
+    Value(Arc<str>, Value),
+    File(Arc<FileEntry>),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum FileEntry {
+    Artifact {
+        artifact: Artifact,
+        /// Steps after a composite see all of its artifacts under its rank. Among those, the greater
+        /// position wins: `[3, 2]` means item 3, and within it the step with rank 2.
+        position: Vec<u32>,
+    },
+    Changed(ChangedFiles),
+}
+
+/// The order of the variants keeps the entries of each kind together in a view.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Key<'a> {
+    Value(&'a str),
+    Artifact(ArtifactKey<'a>),
+    ChangedFiles(&'a str, &'a str),
+}
+
+impl<'a> Key<'a> {
+    /// No artifact whose path starts with `prefix` is below this key.
+    fn first_artifact(prefix: &'a str) -> Key<'a> {
+        Key::Artifact(ArtifactKey {
+            path: prefix,
+            paths_in_tree: None,
+        })
+    }
+}
+
+impl ScopeEntry {
+    /// The length of its texts and hashes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            ScopeEntry::Value(name, value) => name.len() + value.raw_json().len(),
+            ScopeEntry::File(file) => file.bytes(),
+        }
+    }
+
+    #[inline]
+    fn key(&self) -> Key<'_> {
+        match self {
+            ScopeEntry::Value(name, _) => Key::Value(name),
+            ScopeEntry::File(file) => match &**file {
+                FileEntry::Artifact { artifact, .. } => Key::Artifact(artifact.key()),
+                FileEntry::Changed(files) => Key::ChangedFiles(&files.first, &files.last),
+            },
+        }
+    }
+}
+
+impl From<FileEntry> for ScopeEntry {
+    fn from(file: FileEntry) -> ScopeEntry {
+        ScopeEntry::File(Arc::new(file))
+    }
+}
+
+impl FileEntry {
+    pub fn artifact(artifact: Artifact) -> FileEntry {
+        let position = Vec::new();
+        FileEntry::Artifact { artifact, position }
+    }
+
+    /// The entry as steps see it after the composite in which it was written at `outer`.
+    #[must_use]
+    pub fn nested(&self, outer: &[u32]) -> FileEntry {
+        let mut nested = self.clone();
+        if let FileEntry::Artifact { position, .. } = &mut nested {
+            *position = [outer, position].concat();
+        }
+        nested
+    }
+
+    /// The length of its texts and hashes.
+    pub fn bytes(&self) -> usize {
+        match self {
+            FileEntry::Artifact { artifact, position } => {
+                artifact.bytes() + size_of_val(&position[..])
+            }
+            FileEntry::Changed(files) => files.bytes(),
+        }
+    }
+}
+
+/// An immutable map of entries with ranks. Clones and versions share memory.
 #[derive(Clone, Debug, Default)]
 pub struct ValueView(Option<Arc<Node>>);
 
 #[derive(Debug)]
 struct Node {
-    name: Arc<str>,
+    entry: ScopeEntry,
     priority: u64,
     rank: Rank,
-    value: Value,
     left: ValueView,
     right: ValueView,
 }
@@ -53,10 +140,14 @@ impl ValueView {
     pub fn get(&self, name: &str) -> Option<(Rank, &Value)> {
         let mut current = self;
         while let Some(node) = &current.0 {
-            current = match name.cmp(&node.name) {
+            let ScopeEntry::Value(own, value) = &node.entry else {
+                current = &node.left;
+                continue;
+            };
+            current = match name.cmp(own) {
                 Ordering::Less => &node.left,
                 Ordering::Greater => &node.right,
-                Ordering::Equal => return Some((node.rank, &node.value)),
+                Ordering::Equal => return Some((node.rank, value)),
             };
         }
         None
@@ -65,19 +156,17 @@ impl ValueView {
     /// Returns a map with `value` written at `rank`, unless the name has a value of a higher rank.
     #[must_use]
     pub fn with(&self, name: &Arc<str>, rank: Rank, value: Value) -> ValueView {
-        let priority = priority_of(name);
-        let singleton = ValueView(Some(Arc::new(Node {
-            name: name.clone(),
-            priority,
-            rank,
-            value,
-            left: ValueView(None),
-            right: ValueView(None),
-        })));
-        self.join(&singleton)
+        self.with_entry(ScopeEntry::Value(name.clone(), value), rank)
     }
 
-    /// Combines two maps; of two values for one name, the one with the higher rank counts. Values
+    /// Like [`Self::with`], for any entry.
+    #[must_use]
+    pub fn with_entry(&self, entry: ScopeEntry, rank: Rank) -> ValueView {
+        let leaf = ValueView::from_parts(entry, rank, ValueView(None), ValueView(None));
+        self.join(&leaf)
+    }
+
+    /// Combines two maps; of two entries for one key, the one with the higher rank counts. Entries
     /// of equal rank are the same write.
     #[must_use]
     pub fn join(&self, other: &ValueView) -> ValueView {
@@ -92,107 +181,95 @@ impl ValueView {
             };
         };
 
-        // The root with the higher priority stays the root. Split the other tree at its name, and
+        // The root with the higher priority stays the root. Split the other tree at its key, and
         // join the halves with its subtrees. The two cases mirror each other.
-        if (b.priority, &b.name) > (a.priority, &a.name) {
-            let (left, equal, right) = self.split(&b.name);
-            let (rank, value) = match &equal {
-                Some((rank, value)) if *rank >= b.rank => (*rank, value),
-                _ => (b.rank, &b.value),
-            };
-            return b.replaced(other, rank, value, left.join(&b.left), right.join(&b.right));
+        if (b.priority, b.entry.key()) > (a.priority, a.entry.key()) {
+            let (left, equal, right) = self.split(b.entry.key());
+            let winner = equal.filter(|own| own.rank >= b.rank).unwrap_or(b);
+            return b.replaced(other, winner, left.join(&b.left), right.join(&b.right));
         }
 
-        let (left, equal, right) = other.split(&a.name);
-        let (rank, value) = match &equal {
-            Some((rank, value)) if *rank > a.rank => (*rank, value),
-            _ => (a.rank, &a.value),
-        };
-        a.replaced(self, rank, value, a.left.join(&left), a.right.join(&right))
+        let (left, equal, right) = other.split(a.entry.key());
+        let winner = equal.filter(|other| other.rank > a.rank).unwrap_or(a);
+        a.replaced(self, winner, a.left.join(&left), a.right.join(&right))
     }
 
-    /// Divides the map into the names below `name`, its own entry, and the names above it.
-    fn split(&self, name: &str) -> (ValueView, Option<(Rank, Value)>, ValueView) {
+    /// Divides the map into the entries below `key`, its own node, and the entries above it.
+    fn split(&self, key: Key<'_>) -> (ValueView, Option<&Node>, ValueView) {
         let Some(node) = &self.0 else {
             return (ValueView(None), None, ValueView(None));
         };
-        match name.cmp(&node.name) {
-            Ordering::Equal => (
-                node.left.clone(),
-                Some((node.rank, node.value.clone())),
-                node.right.clone(),
-            ),
+        match key.cmp(&node.entry.key()) {
+            Ordering::Equal => (node.left.clone(), Some(node), node.right.clone()),
             Ordering::Less => {
-                let (low, equal, high) = node.left.split(name);
-                let right = node.replaced(self, node.rank, &node.value, high, node.right.clone());
+                let (low, equal, high) = node.left.split(key);
+                let right = node.replaced(self, node, high, node.right.clone());
                 (low, equal, right)
             }
             Ordering::Greater => {
-                let (low, equal, high) = node.right.split(name);
-                let left = node.replaced(self, node.rank, &node.value, node.left.clone(), low);
+                let (low, equal, high) = node.right.split(key);
+                let left = node.replaced(self, node, node.left.clone(), low);
                 (left, equal, high)
             }
         }
     }
 
-    /// The entries that are artifacts, or [`changed_files`].
+    /// The map without its values.
     #[must_use]
-    pub fn artifacts(&self) -> ValueView {
-        self.with_prefix(&OutputKind::File.key(""))
+    pub fn files(&self) -> ValueView {
+        // No file has this key, since its path is empty.
+        let (_, _, files) = self.split(Key::first_artifact(""));
+        files
     }
 
-    /// The entries that are [`changed_files`].
+    /// The entries that are [`ChangedFiles`].
     #[must_use]
     pub fn changed_files(&self) -> ValueView {
-        self.with_prefix(&OutputKind::File.key(changed_files::PREFIX))
+        let (_, _, changed) = self.split(Key::ChangedFiles("", ""));
+        changed
     }
 
-    /// Cuts out the names with a prefix as one range, without visiting the other entries.
-    fn with_prefix(&self, prefix: &str) -> ValueView {
-        let (_, _, from_first) = self.split(prefix);
-        // With its last character replaced by the next one, the prefix is above all these names.
-        let mut end = prefix.to_owned();
-        let next = end.pop().and_then(|last| (last..=char::MAX).nth(1));
-        end.extend(next);
-        let (entries, _, _) = from_first.split(&end);
-        entries
-    }
-
-    /// Calls `visit` with every entry, in order of names.
-    pub fn for_each(&self, visit: &mut dyn FnMut(&Arc<str>, Rank, &Value)) {
+    /// Calls `visit` with every entry, in order of keys.
+    pub fn for_each_entry(&self, visit: &mut dyn FnMut(&ScopeEntry, Rank)) {
         if let Some(node) = &self.0 {
-            node.left.for_each(visit);
-            visit(&node.name, node.rank, &node.value);
-            node.right.for_each(visit);
+            node.left.for_each_entry(visit);
+            visit(&node.entry, node.rank);
+            node.right.for_each_entry(visit);
         }
     }
 
-    /// Calls `visit` with the entries whose names start with `prefix`, in order of names, until it
-    /// returns false. Returns false if it was stopped in that way. Subtrees that cannot contain the
-    /// prefix are skipped.
-    fn for_each_with_prefix(
-        &self,
-        prefix: &str,
-        visit: &mut dyn FnMut(&str, &Value) -> bool,
-    ) -> bool {
+    /// Calls `visit` with every value, in order of names.
+    pub fn for_each_value(&self, visit: &mut dyn FnMut(&Arc<str>, Rank, &Value)) {
+        self.visit_from(Key::Value(""), &mut |node| {
+            let ScopeEntry::Value(name, value) = &node.entry else {
+                return false;
+            };
+            visit(name, node.rank, value);
+            true
+        });
+    }
+
+    /// Calls `visit` with every entry that is not a value, in order of keys.
+    pub fn for_each_file<'v>(&'v self, visit: &mut dyn FnMut(&'v FileEntry, Rank)) {
+        self.visit_from(Key::first_artifact(""), &mut |node| {
+            if let ScopeEntry::File(file) = &node.entry {
+                visit(file, node.rank);
+            }
+            true
+        });
+    }
+
+    /// Calls `visit` with the nodes from `first` on, in order of keys, until it returns false.
+    /// Returns false if it was stopped in that way.
+    fn visit_from<'v>(&'v self, first: Key<'_>, visit: &mut dyn FnMut(&'v Node) -> bool) -> bool {
         let Some(node) = &self.0 else { return true };
-        let name = &*node.name;
-        let has_prefix = node.name.starts_with(prefix);
-        if name >= prefix && !node.left.for_each_with_prefix(prefix, visit) {
-            return false;
+        if node.entry.key() < first {
+            return node.right.visit_from(first, visit);
         }
-        if has_prefix && !visit(name, &node.value) {
-            return false;
-        }
-
-        let is_past_prefix = name > prefix && !has_prefix;
-        if is_past_prefix {
-            return true;
-        }
-        node.right.for_each_with_prefix(prefix, visit)
+        node.left.visit_from(first, visit) && visit(node) && node.right.visit_from(first, visit)
     }
 
-    /// The entries added since `earlier`, in order of names; None if any of its entries was removed
+    /// The values added since `earlier`, in order of names; None if any of its entries was removed
     /// or changed. Subtrees that both maps share are skipped.
     pub fn added_since(&self, earlier: &ValueView) -> Option<Vec<(Arc<str>, Value)>> {
         let mut added = Vec::new();
@@ -206,33 +283,33 @@ impl ValueView {
         }
         // Two empty views are `ptr_eq`, so here `earlier` has entries that were removed.
         let Some(node) = &self.0 else { return false };
-        let (left, equal, right) = earlier.split(&node.name);
+        let (left, equal, right) = earlier.split(node.entry.key());
         if !node.left.collect_added(&left, added) {
             return false;
         }
 
-        match equal {
-            Some((_, value)) if !value.ptr_eq(&node.value) && value != node.value => return false,
-            Some(_) => {}
-            None => added.push((node.name.clone(), node.value.clone())),
+        match (equal, &node.entry) {
+            (Some(equal), entry) if equal.entry != *entry => return false,
+            (None, ScopeEntry::Value(name, value)) => added.push((name.clone(), value.clone())),
+            _ => {}
         }
         node.right.collect_added(&right, added)
     }
 
-    /// Counts the names by visiting all of them.
+    /// Counts the entries by visiting all of them.
     pub fn count(&self) -> usize {
         self.0
             .as_ref()
             .map_or(0, |node| 1 + node.left.count() + node.right.count())
     }
 
-    /// Calls `visit` with the names of the entries that no other view shares. While the views from
+    /// Calls `visit` with the entries that no other view shares. While the views from
     /// which this one was just made still exist, these are the entries that making it has allocated.
-    pub fn for_each_unshared(&self, visit: &mut impl FnMut(&str)) {
+    pub fn for_each_unshared(&self, visit: &mut impl FnMut(&ScopeEntry)) {
         if let Some(node) = &self.0
             && Arc::strong_count(node) == 1
         {
-            visit(&node.name);
+            visit(&node.entry);
             node.left.for_each_unshared(visit);
             node.right.for_each_unshared(visit);
         }
@@ -244,25 +321,17 @@ impl ValueView {
     }
 
     /// The entry at the root and its two subtrees.
-    pub fn parts(&self) -> Option<(&Arc<str>, Rank, &Value, &ValueView, &ValueView)> {
+    pub fn parts(&self) -> Option<(&ScopeEntry, Rank, &ValueView, &ValueView)> {
         let node = self.0.as_ref()?;
-        Some((&node.name, node.rank, &node.value, &node.left, &node.right))
+        Some((&node.entry, node.rank, &node.left, &node.right))
     }
 
     /// Rebuilds a node from the result of [`ValueView::parts`].
-    pub fn from_parts(
-        name: Arc<str>,
-        rank: Rank,
-        value: Value,
-        left: ValueView,
-        right: ValueView,
-    ) -> ValueView {
-        let priority = priority_of(&name);
+    pub fn from_parts(entry: ScopeEntry, rank: Rank, left: ValueView, right: ValueView) -> Self {
         ValueView(Some(Arc::new(Node {
-            name,
-            priority,
+            priority: priority_of(entry.key()),
+            entry,
             rank,
-            value,
             left,
             right,
         })))
@@ -270,26 +339,24 @@ impl ValueView {
 }
 
 impl Node {
-    /// Builds a map whose root has this node's name, and the given entry and subtrees. `original`
-    /// must be the map whose root is this node. It is returned if nothing has changed, so that
-    /// shared subtrees stay shared.
+    /// Builds a map whose root has the entry of `winner`, which has this node's key, and the given
+    /// subtrees. `original` must be the map whose root is this node. It is returned if nothing has
+    /// changed, so that shared subtrees stay shared.
     fn replaced(
         &self,
         original: &ValueView,
-        rank: Rank,
-        value: &Value,
+        winner: &Node,
         left: ValueView,
         right: ValueView,
     ) -> ValueView {
-        // The values need no comparison, because an equal rank means the same write.
-        if rank == self.rank && left.ptr_eq(&self.left) && right.ptr_eq(&self.right) {
+        // The entries need no comparison, because an equal rank means the same write.
+        if winner.rank == self.rank && left.ptr_eq(&self.left) && right.ptr_eq(&self.right) {
             return original.clone();
         }
         ValueView(Some(Arc::new(Node {
-            name: self.name.clone(),
+            entry: winner.entry.clone(),
             priority: self.priority,
-            rank,
-            value: value.clone(),
+            rank: winner.rank,
             left,
             right,
         })))
@@ -298,10 +365,15 @@ impl Node {
 
 /// FNV-1a, followed by the SplitMix64 step that `Fence::hash` implements. Short names hash badly
 /// without that step.
-fn priority_of(name: &str) -> u64 {
+fn priority_of(key: Key<'_>) -> u64 {
+    let (name, rest): (&str, &[u8]) = match key {
+        Key::Value(name) => (name, &[]),
+        Key::Artifact(key) => (key.path, key.paths_in_tree.map_or(&[], |paths| &paths.0)),
+        Key::ChangedFiles(first, last) => (first, last.as_bytes()),
+    };
     let mut hash = 0xcbf2_9ce4_8422_2325_u64;
-    for byte in name.bytes() {
-        hash = (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3);
+    for byte in name.as_bytes().iter().chain(rest) {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
     }
     crate::ids::Fence(hash).hash()
 }
@@ -332,18 +404,16 @@ impl Scope {
         let mut all = SortedMap::new();
         // Inner values are visited later, so they overwrite outer ones.
         self.for_each(&mut |name, value| {
-            if !OutputKind::File.matches(name) {
-                all.insert(name.clone(), value.clone());
-            }
+            all.insert(name.clone(), value.clone());
         });
         all
     }
 
-    /// The scope without its parameters; None if it has no artifacts either.
-    pub fn only_artifacts(&self) -> Option<Arc<Scope>> {
+    /// The scope without its parameters; None if it has no files either.
+    pub fn only_files(&self) -> Option<Arc<Scope>> {
         Scope::stack(
-            self.overlay.artifacts(),
-            self.base.as_ref().and_then(|base| base.only_artifacts()),
+            self.overlay.files(),
+            self.base.as_ref().and_then(|base| base.only_files()),
         )
     }
 
@@ -356,83 +426,99 @@ impl Scope {
         }
     }
 
-    /// Returns the artifacts of earlier steps in order of precedence: where several contain a path,
-    /// the last one counts.
+    /// The maps of this scope, the innermost first.
+    fn views(&self) -> impl Iterator<Item = &ValueView> {
+        let scopes = std::iter::successors(Some(self), |scope| scope.base.as_deref());
+        scopes.map(|scope| &scope.overlay)
+    }
+
+    /// The artifacts of earlier steps.
     pub fn artifacts(&self) -> Vec<Artifact> {
         self.artifacts_where(&|_| true)
     }
 
-    /// Like [`Self::artifacts`], but decodes only those whose [path](Artifact::path) is wanted.
-    pub fn artifacts_where(&self, is_wanted: &dyn Fn(&str) -> bool) -> Vec<Artifact> {
-        let mut all = SortedMap::new();
-        self.for_each_ranked(&mut |name, depth, rank, value| {
-            if artifact::path_in_key(name).is_some_and(is_wanted)
-                && let Some(artifact) = Artifact::from_output(name, value)
-            {
-                let precedence = (depth, rank, artifact::position(value));
-                all.insert(name.clone(), (precedence, artifact));
-            }
-        });
-        let mut all: Vec<_> = all.into_values().collect();
-        all.sort_by(|(a, _), (b, _)| a.cmp(b));
-        all.into_iter().map(|(_, artifact)| artifact).collect()
+    pub fn artifacts_where(&self, is_wanted: &dyn Fn(&Artifact) -> bool) -> Vec<Artifact> {
+        let mut views = Vec::from_iter(self.views());
+        views.reverse();
+        artifacts_in(&views, is_wanted)
     }
 
     /// Calls `visit` with the artifacts whose paths start with `prefix`, the innermost first, until it
     /// returns false.
-    pub fn artifacts_with_prefix(&self, prefix: &str, visit: &mut dyn FnMut(Artifact) -> bool) {
-        let prefix = OutputKind::File.key(prefix);
-        let mut current = Some(self);
-        let mut read = |name: &str, value: &Value| match Artifact::from_output(name, value) {
-            Some(artifact) => visit(artifact),
-            None => true,
-        };
-        while let Some(scope) = current {
-            if !scope.overlay.for_each_with_prefix(&prefix, &mut read) {
+    pub fn artifacts_with_prefix(&self, prefix: &str, visit: &mut dyn FnMut(&Artifact) -> bool) {
+        let mut goes_on = true;
+        for view in self.views() {
+            view.visit_from(Key::first_artifact(prefix), &mut |node| {
+                if let ScopeEntry::File(file) = &node.entry
+                    && let FileEntry::Artifact { artifact, .. } = &**file
+                    && artifact.path().starts_with(prefix)
+                {
+                    goes_on = visit(artifact);
+                    return goes_on;
+                }
+                false
+            });
+            if !goes_on {
                 return;
             }
-            current = scope.base.as_deref();
         }
     }
 
-    /// Calls `visit` with the keys and values of the [`changed_files`] of earlier steps.
-    pub fn for_each_changed_file(&self, visit: &mut dyn FnMut(&str, &Value)) {
-        let prefix = OutputKind::File.key(changed_files::PREFIX);
-        self.overlay
-            .for_each_with_prefix(&prefix, &mut |key, value| {
-                visit(key, value);
-                true
+    /// The files of the project that earlier steps have changed.
+    pub fn changed_files(&self) -> Vec<ChangedFiles> {
+        let mut all = Vec::new();
+        for view in self.views() {
+            view.changed_files().for_each_file(&mut |file, _| {
+                if let FileEntry::Changed(files) = file {
+                    all.push(files.clone());
+                }
             });
-        if let Some(base) = &self.base {
-            base.for_each_changed_file(visit);
         }
+        all
     }
 
     /// Calls `visit` with all values, the innermost first, until it returns false.
     pub fn for_each_while(&self, visit: &mut dyn FnMut(&Value) -> bool) {
-        let goes_on = self
-            .overlay
-            .for_each_with_prefix("", &mut |_, value| visit(value));
-        if goes_on && let Some(base) = &self.base {
-            base.for_each_while(visit);
+        let mut goes_on = true;
+        for view in self.views() {
+            view.visit_from(Key::Value(""), &mut |node| {
+                let ScopeEntry::Value(_, value) = &node.entry else {
+                    return false;
+                };
+                goes_on = visit(value);
+                goes_on
+            });
+            if !goes_on {
+                return;
+            }
         }
     }
 
-    /// Visits all entries, the outermost first.
+    /// Visits all values, the outermost first.
     pub fn for_each(&self, visit: &mut dyn FnMut(&Arc<str>, &Value)) {
-        self.for_each_ranked(&mut |name, _, _, value| visit(name, value));
-    }
-
-    /// Like [`Self::for_each`], with the depth and rank of each entry. Returns this scope's depth.
-    fn for_each_ranked(&self, visit: &mut Visit<'_>) -> u32 {
-        let depth = self
-            .base
-            .as_ref()
-            .map_or(0, |base| 1 + base.for_each_ranked(visit));
+        if let Some(base) = &self.base {
+            base.for_each(visit);
+        }
         self.overlay
-            .for_each(&mut |name, rank, value| visit(name, depth, rank, value));
-        depth
+            .for_each_value(&mut |name, _, value| visit(name, value));
     }
+}
+
+/// The wanted artifacts of nested maps, which start with the outermost, in order of precedence.
+pub fn artifacts_in(views: &[&ValueView], is_wanted: &dyn Fn(&Artifact) -> bool) -> Vec<Artifact> {
+    let mut by_key = SortedMap::new();
+    for (depth, view) in views.iter().enumerate() {
+        view.for_each_file(&mut |file, rank| {
+            if let FileEntry::Artifact { artifact, position } = file
+                && is_wanted(artifact)
+            {
+                by_key.insert(artifact.key(), ((depth, rank, position), artifact));
+            }
+        });
+    }
+    let mut all = Vec::from_iter(by_key.into_values());
+    all.sort_by_key(|(precedence, _)| *precedence);
+    Vec::from_iter(all.into_iter().map(|(_, artifact)| artifact.clone()))
 }
 
 #[cfg(test)]
@@ -450,66 +536,75 @@ mod tests {
 
     fn text(view: &ValueView) -> Vec<(String, Rank, String)> {
         let mut all = Vec::new();
-        view.for_each(&mut |name, rank, value| {
+        view.for_each_value(&mut |name, rank, value| {
             all.push((name.to_string(), rank, value.unquoted()))
         });
         all
     }
 
-    #[test]
-    fn artifacts_are_ordered_by_rank() {
-        let file = |path: &str| {
-            let blob = crate::ids::Digest::of(path.as_bytes());
-            artifact::ArtifactFile {
-                path: path.into(),
-                blob,
-                size: 1,
-                is_executable: false,
-                is_stored: true,
-            }
-        };
+    fn file(path: &str) -> FileEntry {
+        FileEntry::artifact(Artifact::File(crate::artifact::ArtifactFile {
+            path: path.into(),
+            blob: crate::ids::Digest::of(path.as_bytes()),
+            size: 1,
+            is_executable: false,
+            is_stored: true,
+        }))
+    }
 
-        let seen = |files: &[(&str, Rank)]| {
-            let overlay = files
-                .iter()
-                .fold(ValueView::default(), |view, (path, rank)| {
-                    let output = file(path).to_output();
-                    view.with(&output.key, *rank, output.value)
-                });
-            let files = Scope {
-                overlay,
-                base: None,
-            }
-            .artifacts();
-            files
-                .iter()
-                .map(|file| file.path().to_owned())
-                .collect::<Vec<_>>()
-        };
+    fn scope(values: ValueView, files: &[(FileEntry, Rank)]) -> Scope {
+        let mut overlay = values;
+        for (file, rank) in files {
+            overlay = overlay.with_entry(file.clone().into(), *rank);
+        }
+        Scope {
+            overlay,
+            base: None,
+        }
+    }
 
-        assert_eq!(
-            seen(&[("a", 1), ("a/b", 2), ("a.c", 1)]),
-            ["a", "a.c", "a/b"]
-        );
-        assert_eq!(
-            seen(&[("a", 3), ("a/b", 2), ("a/c/d", 1)]),
-            ["a/c/d", "a/b", "a"]
-        );
+    fn paths(artifacts: &[Artifact]) -> Vec<&str> {
+        artifacts.iter().map(Artifact::path).collect()
     }
 
     #[test]
-    fn artifacts_are_separated_from_parameters_with_similar_names() {
-        let files = [("file a", 3, "1"), ("file é/b", 2, "2")];
-        let parameters = [
-            ("a", 1, ""),
-            ("file", 1, ""),
-            ("file!", 1, ""),
-            ("file_a", 1, ""),
+    fn artifacts_are_ordered_by_rank_and_then_by_position() {
+        let files = [
+            (file("a"), 3),
+            (file("a/b").nested(&[1]).nested(&[10]), 2),
+            (file("a/c").nested(&[7]).nested(&[9]), 2),
+            (file("z"), 1),
+            (file("y"), 1),
         ];
-        assert_eq!(
-            text(&view(&parameters).join(&view(&files)).artifacts()),
-            text(&view(&files))
-        );
+        let artifacts = scope(ValueView::default(), &files).artifacts();
+        assert_eq!(paths(&artifacts), ["y", "z", "a/c", "a/b", "a"]);
+    }
+
+    #[test]
+    fn entries_of_different_kinds_may_have_the_same_name() {
+        let changed = ChangedFiles {
+            first: "b".into(),
+            last: "b".into(),
+            step: "load".into(),
+        };
+        let values = view(&[("a", 1, "x"), ("b", 1, "y"), ("z", 1, "z")]);
+        let files = ["a", "b", "b/c", "ba", "c"].map(|path| (file(path), 2));
+        let mut scope = scope(values.clone(), &files);
+        let entry = FileEntry::Changed(changed.clone());
+        scope.overlay = scope.overlay.with_entry(entry.into(), 3);
+
+        assert_eq!(text(&scope.overlay), text(&values));
+        assert_eq!(scope.get("z"), Some(&Value::text("z")));
+        assert_eq!(scope.get("c"), None);
+        assert_eq!(scope.changed_files(), [changed]);
+        assert_eq!(scope.overlay.files().count(), 6);
+
+        let mut found = Vec::new();
+        scope.artifacts_with_prefix("b", &mut |artifact| {
+            found.push(artifact.clone());
+            true
+        });
+        assert_eq!(paths(&found), ["b", "b/c", "ba"]);
     }
 
     #[test]

@@ -1,68 +1,25 @@
 //! The files that a failed attempt has left in its scratch directory, which are kept with its run.
-//!
-//! They are recorded as outputs of the kind [`OutputKind::Scratch`]. A failed step passes on only
-//! its artifacts, so no later step sees them.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
+
+use bincode::{Decode, Encode};
 
 use crate::collections::SortedMap;
-use crate::data::{DataRef, TreeRef};
+use crate::data::TreeRef;
 use crate::ids::{Digest, RunId};
 use crate::limits::{KEPT_SCRATCH_BYTES_MAX, KEPT_SCRATCH_STEPS_MAX};
-use crate::output::{OutputKind, OutputSource, OutputValue};
-use crate::value::Value;
 
 /// The directory in which users find these files among those of a run.
 pub const DIRECTORY: &str = "scratch";
 
-// Like all names with a leading underscore, these are not listed for users.
-const KEPT_OUTPUT: &str = "_kept";
-const DROPPED_OUTPUT: &str = "_dropped";
-
 /// A budget knows this many runs, and forgets the one that it has known the longest.
 const BUDGET_RUNS_MAX: usize = 256;
 
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ScratchFiles {
     pub kept: Option<TreeRef>,
     /// The files that were not kept, and why, as a text for people.
     pub dropped: Option<String>,
-}
-
-impl ScratchFiles {
-    /// The tree is an ordinary reference to data, which garbage collection and exports follow.
-    pub fn to_outputs(&self) -> Vec<OutputValue> {
-        let output = |name, value| OutputValue {
-            key: OutputKind::Scratch.key(name),
-            value,
-            source: OutputSource::Variable,
-        };
-        let mut outputs = Vec::new();
-        if let Some(tree) = self.kept {
-            let name = DIRECTORY.into();
-            outputs.push(output(KEPT_OUTPUT, DataRef::Dir { name, tree }.to_value()));
-        }
-        if let Some(text) = &self.dropped {
-            outputs.push(output(DROPPED_OUTPUT, Value::text(text)));
-        }
-        outputs
-    }
-
-    pub fn from_outputs(outputs: &[(Arc<str>, Value)]) -> ScratchFiles {
-        let mut files = ScratchFiles::default();
-        for (key, value) in outputs {
-            let name = OutputKind::Scratch.name_in(key);
-            if name == Some(DROPPED_OUTPUT) {
-                files.dropped = value.as_text();
-            } else if name == Some(KEPT_OUTPUT)
-                && let Some(DataRef::Dir { tree, .. }) = DataRef::from_value(value)
-            {
-                files.kept = Some(tree);
-            }
-        }
-        files
-    }
 }
 
 /// Shares the limits of each run among its failed steps, in the order in which they ask.

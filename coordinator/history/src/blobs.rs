@@ -47,7 +47,7 @@ pub fn follow_run(references: &mut References<'_>, run_log: RunLog) -> Result<()
     let record = &run_log.record;
     references.values(&record.initial_parameters)?;
     references.values(&record.final_parameters)?;
-    follow_snapshots(references, &record.context)?;
+    follow_context(references, &record.context)?;
     for entry in run_log.entries {
         follow_entry(references, &entry?)?;
     }
@@ -65,7 +65,7 @@ pub fn follow_entry(references: &mut References<'_>, entry: &RunLogEntry) -> Res
         }
         RunLogEntry::Frame(frame) => {
             for value in frame.added.iter().flat_map(|added| added.values()) {
-                references.value("", value)?;
+                references.value(value)?;
             }
         }
     }
@@ -78,13 +78,12 @@ pub fn follow_submission(
     submission: &Submission,
 ) -> Result<(), Error> {
     references.values(&submission.parameters)?;
-    follow_snapshots(references, &submission.context)
+    follow_context(references, &submission.context)
 }
 
-pub fn follow_snapshots(
-    references: &mut References<'_>,
-    context: &RunContext,
-) -> Result<(), Error> {
+/// Follows the code of a run, and the files with which it starts.
+pub fn follow_context(references: &mut References<'_>, context: &RunContext) -> Result<(), Error> {
+    references.artifacts(&context.initial_artifacts())?;
     follow_reproduction(references, context)?;
     for snapshot in all_snapshots(context) {
         references.snapshot(snapshot)?;
@@ -130,9 +129,11 @@ fn follow_reproduction(references: &mut References<'_>, context: &RunContext) ->
 /// again, the old inputs are in no other record.
 fn follow_step(references: &mut References<'_>, node: &NodeRecord) -> Result<(), Error> {
     references.values(&node.outputs)?;
+    references.artifacts(&node.artifacts)?;
     references.metadata(&node.metadata)?;
     for attempt in &node.attempts {
         references.values(&attempt.parameters)?;
+        references.artifacts(&attempt.artifacts)?;
     }
     Ok(())
 }
@@ -260,14 +261,12 @@ mod tests {
         let artifact = ArtifactTree {
             base: "out".into(),
             tree: put.reference,
+            paths: put.tree.paths_hash(),
             is_stored: true,
         };
-        let output = artifact.to_output(put.tree.paths_hash());
         let mut step = node("step", NodeStatus::Succeeded);
-        step.outputs = vec![
-            (output.key, output.value),
-            ("x".into(), large_value::reference(list, 9)),
-        ];
+        step.artifacts = vec![dagmar_types::artifact::Artifact::Tree(artifact)];
+        step.outputs = vec![("x".into(), large_value::reference(list, 9))];
         let blobs = downloaded(&store, &|references| {
             let mut run_log = run_log_of(vec![RunLogEntry::Node(step.clone())]);
             run_log.record.context.code_snapshot = Some(code.reference.root);
@@ -303,7 +302,7 @@ mod tests {
         let stored = store_tree(&store, ["a", "b"]);
         let claim = large_value::reference(stored.reference.root, 1);
         let blobs = downloaded(&store, &|references| {
-            references.value("x", &claim)?;
+            references.value(&claim)?;
             references.tree(stored.reference.root)
         });
         assert_eq!(blobs, Ok(stored.blobs.clone()));

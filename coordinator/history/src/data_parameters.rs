@@ -96,9 +96,7 @@ fn is_stored(
     if matches!(reference, DataRef::File { content, .. } if !content.is_available()) {
         return Ok(false);
     }
-    let uses = BlobUses::collect(source, |references| {
-        references.value("", &reference.to_value())
-    })?;
+    let uses = BlobUses::collect(source, |references| references.value(&reference.to_value()))?;
     let find_missing = |blobs: &[Digest]| Ok(HashSet::from_iter(find_missing(blobs)?));
     Ok(uses.unsatisfied(&find_missing)?.is_empty())
 }

@@ -77,6 +77,7 @@ pub fn node(path: &str, status: NodeStatus) -> NodeRecord {
         attempts: Vec::new(),
         end_index: Some(LogIndex(3)),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         exported: Vec::new(),
         frame_count: 0,

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use dagmar_automation::deployment::is_compared_parameter;
 use dagmar_daemon::budgets::allowance;
-use dagmar_history::blobs::follow_snapshots;
+use dagmar_history::blobs::follow_context;
 use dagmar_history::cluster::blobs::ClusterBlobs;
 use dagmar_raft_io::handle::NamespaceHandle;
 use dagmar_run_log::{RunRecord, Submission};
@@ -128,7 +128,7 @@ pub fn follow(
     };
     references.blob(template.graph);
     references.values(&template.parameters)?;
-    follow_snapshots(references, &template.context)
+    follow_context(references, &template.context)
 }
 
 /// The current version of a run's pipeline, with the run's own arguments and logical time.

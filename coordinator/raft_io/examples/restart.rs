@@ -345,6 +345,7 @@ fn outcome(fence: Fence) -> Outcome {
         started_at: WallTime(1_700_000_000_000_000),
         duration: Span(1),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: Default::default(),

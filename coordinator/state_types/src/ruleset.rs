@@ -79,7 +79,7 @@ macro_rules! constants {
 
             /// The rule set before the first leader, which is the same in every build.
             pub fn baseline() -> Self {
-                Ruleset { level: 11, $( $name: $baseline, )* }
+                Ruleset { level: 12, $( $name: $baseline, )* }
             }
 
             /// The constants that differ from their baseline, by id.

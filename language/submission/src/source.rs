@@ -13,7 +13,6 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::context::PythonPipeline;
 use dagmar_types::error::{Code, Error, sanitize};
 use dagmar_types::graph::{ProjectDefaults, PythonFunction};
-use dagmar_types::output::OutputKind;
 use dagmar_types::parameter::{self, PREFIXES, name_after_prefix};
 use dagmar_types::project_path;
 use dagmar_types::value::Value;
@@ -351,8 +350,7 @@ pub fn inherit_parameters(
     // A reference is inherited in place of its value, which may belong to another partition.
     let given = record.context.with_references(&record.initial_parameters);
     let inherited = given.iter().filter(|(name, value)| {
-        !OutputKind::File.matches(name)
-            && !parameter::is_hidden(name)
+        !parameter::is_hidden(name)
             && (is_explicit(name) || (!has_file && should_inherit(name, value)))
     });
     source.inherited = inherited.cloned().collect();

@@ -1,9 +1,14 @@
 //! Converts the metadata of a step to and from protobuf.
 
 use dagmar_types::cache_status::{CacheStatus, ReplayStatus};
+use dagmar_types::changed_files::ChangedFiles;
+use dagmar_types::data::TreeRef;
+use dagmar_types::metadata::GlobalHashes;
 use dagmar_types::metadata::{MetadataFields, StepAdoption, StepMetadata};
 use dagmar_types::race::Race;
+use dagmar_types::scratch_files::ScratchFiles;
 use dagmar_types::step_metrics::{LastValue, MetricSummary};
+use dagmar_types::unstored_files::{UnstoredFile, UnstoredFiles};
 use dagmar_types::usage::GpuUsage;
 
 use super::MalformedMessage;
@@ -32,12 +37,59 @@ wire_struct! {
         cache,
         replay,
         adoption,
+        changed_files,
         unstored_files,
+        scratch_files,
         cold_start,
         exception,
         globals,
         races,
         ; unsent: awaits_repetition, requested_files
+    }
+}
+
+wire_struct! {
+    ChangedFiles <=> ChangedFiles {
+        first,
+        last,
+        step,
+    }
+}
+
+wire_struct! {
+    UnstoredFiles <=> UnstoredFiles {
+        largest,
+        count,
+    }
+}
+
+wire_struct! {
+    UnstoredFile <=> UnstoredFile {
+        path,
+        size,
+    }
+}
+
+wire_struct! {
+    ScratchFiles <=> ScratchFiles {
+        kept,
+        dropped,
+    }
+}
+
+wire_struct! {
+    TreeRef <=> TreeRef {
+        root,
+        hash,
+        files => file_count,
+        size,
+    }
+}
+
+wire_struct! {
+    GlobalHashes <=> GlobalHashes {
+        salt,
+        hashes,
     }
 }
 
@@ -176,6 +228,7 @@ mod tests {
             started_at: WallTime(2),
             duration: Span(3),
             outputs: Vec::new(),
+            artifacts: Vec::new(),
             metadata,
             log: None,
             last_lines: "".into(),

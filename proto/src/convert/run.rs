@@ -17,9 +17,9 @@ use dagmar_types::value::Value;
 use super::MalformedMessage;
 use super::fields::{WireField, required_field, step_path, wire_field, wire_struct};
 use super::scalars::{
-    digest, named_value, node_status_from_wire, node_status_to_wire, output_key, request_id,
-    request_id_bytes, required, run_state_from_wire, run_state_to_wire, run_status_from_wire,
-    run_status_to_wire, timestamp, values_from_wire, values_to_wire, wall_time,
+    digest, named_value, node_status_from_wire, node_status_to_wire, request_id, request_id_bytes,
+    required, run_state_from_wire, run_state_to_wire, run_status_from_wire, run_status_to_wire,
+    timestamp, values_from_wire, values_to_wire, wall_time,
 };
 use crate::v1;
 
@@ -216,11 +216,12 @@ impl From<&NodeRecord> for v1::NodeRecord {
             outputs: node
                 .outputs
                 .iter()
-                .map(|(key, value)| v1::NamedValue {
-                    exported: node.exported.contains(key),
-                    ..named_value(key, value)
+                .map(|(name, value)| v1::NamedValue {
+                    exported: node.exported.contains(name),
+                    ..named_value(name, value)
                 })
                 .collect(),
+            artifacts: node.artifacts.to_wire(),
             metadata: node.metadata.to_wire(),
             frame_count: node.frame_count,
             approval: node.approval.to_wire(),
@@ -243,9 +244,10 @@ impl TryFrom<v1::NodeRecord> for NodeRecord {
                 .outputs
                 .iter()
                 .filter(|output| output.exported)
-                .map(|output| output_key(output.kind, &output.name))
-                .collect::<Result<_, _>>()?,
+                .map(|output| output.name.as_str().into())
+                .collect(),
             outputs: values_from_wire(message.outputs)?,
+            artifacts: WireField::from_wire(message.artifacts)?,
             metadata: WireField::from_wire(message.metadata)?,
             frame_count: message.frame_count,
             approval: WireField::from_wire(message.approval)?,
@@ -277,6 +279,7 @@ wire_struct! {
         last_lines,
         usage,
         parameters,
+        artifacts,
         grant_index,
         record_index,
         ranks,

@@ -7,10 +7,12 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use dagmar_run_log::{AttemptStatus, NodeCounts, NodeStatus, RunState, RunStatus};
+use dagmar_types::artifact::Artifact;
+use dagmar_types::context::ArtifactRecord;
 use dagmar_types::graph::{EdgeKind, StepKind};
 use dagmar_types::ids::{Digest, Fence, LogIndex, RequestId, RunNo};
 use dagmar_types::lease::{Barrier, CallKey, ExitReason, LeaseState, LeaseVerdict, LogRange};
-use dagmar_types::output::{OutputId, OutputKind, OutputSource};
+use dagmar_types::output::OutputSource;
 use dagmar_types::role::Role;
 use dagmar_types::time::{Span, WallTime};
 use dagmar_types::usage::{Enforcement, ResourceUsage};
@@ -42,7 +44,13 @@ wire_field! {
 wire_field! {
     (Arc<str>, Value) => v1::NamedValue,
     |pair| named_value(&pair.0, &pair.1),
-    |pair| Ok((output_key(pair.kind, &pair.name)?, parse_json(&pair.json)?))
+    |pair| Ok((pair.name.into(), parse_json(&pair.json)?))
+}
+
+wire_field! {
+    Artifact => ArtifactRecord,
+    |artifact| artifact.into(),
+    |record| Artifact::try_from(&record).map_err(|_| MalformedMessage("artifact"))
 }
 
 pub fn timestamp(at: WallTime) -> prost_types::Timestamp {
@@ -104,28 +112,10 @@ pub fn request_id_bytes(id: RequestId) -> Vec<u8> {
     id.0.to_be_bytes().to_vec()
 }
 
-/// Combines the kind and the name of an output, which are separate in messages, into its key.
-pub(super) fn output_key(kind: i32, name: &str) -> Result<Arc<str>, MalformedMessage> {
-    let kind = match v1::OutputKind::try_from(kind) {
-        Ok(v1::OutputKind::Unspecified | v1::OutputKind::Parameter) => OutputKind::Parameter,
-        Ok(v1::OutputKind::File) => OutputKind::File,
-        Ok(v1::OutputKind::Scratch) => OutputKind::Scratch,
-        Err(_) => return Err(MalformedMessage("output kind")),
-    };
-    Ok(kind.key(name))
-}
-
-pub fn named_value(key: &str, value: &Value) -> v1::NamedValue {
-    let OutputId { kind, name } = OutputId::from_key(key);
-    let kind = match kind {
-        OutputKind::Parameter => v1::OutputKind::Parameter,
-        OutputKind::File => v1::OutputKind::File,
-        OutputKind::Scratch => v1::OutputKind::Scratch,
-    };
+pub fn named_value(name: &str, value: &Value) -> v1::NamedValue {
     v1::NamedValue {
         name: name.to_owned(),
         json: value.raw_json().to_owned(),
-        kind: kind.into(),
         exported: false,
     }
 }
@@ -133,7 +123,7 @@ pub fn named_value(key: &str, value: &Value) -> v1::NamedValue {
 pub(super) fn values_to_wire(pairs: &[(Arc<str>, Value)]) -> Vec<v1::NamedValue> {
     pairs
         .iter()
-        .map(|(key, value)| named_value(key, value))
+        .map(|(name, value)| named_value(name, value))
         .collect()
 }
 

@@ -54,7 +54,7 @@ pub fn timeline_from_wire(response: v1::GetTimelineResponse) -> Result<Timeline,
     })
 }
 
-/// Outputs, metadata and parameters can be large, so only the row at `path` includes them.
+/// Outputs, artifacts, metadata and parameters can be large, so only the row at `path` includes them.
 pub fn timeline_response(
     summary: &RunSummary,
     timeline: &Timeline,
@@ -65,9 +65,11 @@ pub fn timeline_response(
         let mut message = v1::TimelineRow::from(row);
         if *row.path != *path {
             message.outputs.clear();
+            message.artifacts.clear();
             message.metadata = None;
             for attempt in message.attempts.iter_mut() {
                 attempt.parameters.clear();
+                attempt.artifacts.clear();
             }
         }
         rows.push(message);
@@ -90,6 +92,7 @@ wire_struct! {
         ended_at => end_time,
         attempts,
         outputs,
+        artifacts,
         metadata,
         frame_count,
         counts with required_field,

@@ -7,6 +7,8 @@
 
 use std::sync::Arc;
 
+use dagmar_types::artifact::Artifact;
+use dagmar_types::context::ArtifactRecord;
 use dagmar_types::ids::{Fence, Incarnation, RunNo, Session, WorkerId};
 use dagmar_types::lease::{
     FromWorker, Heartbeat, HeldFence, Hello, HelloResponse, Outcome, PROTOCOL_VERSION,
@@ -21,8 +23,8 @@ use super::fields::{WireField, required_field, wire_struct};
 use super::payload::{PayloadError, parse_value};
 use super::scalars::{
     duration, enforcement_from_wire, enforcement_to_wire, exit_reason_from_wire,
-    exit_reason_to_wire, named_value, output_key, output_source_from_wire, output_source_to_wire,
-    required, span, timestamp, verdict_from_wire, verdict_to_wire, wall_time,
+    exit_reason_to_wire, output_source_from_wire, output_source_to_wire, required, span, timestamp,
+    verdict_from_wire, verdict_to_wire, wall_time,
 };
 use super::start_trials::{StartDecoder, StartEncoder};
 use super::step_requests::{
@@ -323,16 +325,10 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
         TrialStatus::Cancelled => (v1::AttemptStatus::Cancelled, None),
     };
 
-    let outputs = outcome.outputs.iter().map(|output| {
-        let v1::NamedValue {
-            name, json, kind, ..
-        } = named_value(&output.key, &output.value);
-        v1::TrialOutput {
-            name,
-            json,
-            kind,
-            source: output_source_to_wire(output.source),
-        }
+    let outputs = outcome.outputs.iter().map(|output| v1::TrialOutput {
+        name: output.name.to_string(),
+        json: output.value.raw_json().to_owned(),
+        source: output_source_to_wire(output.source),
     });
     v1::Outcome {
         fence: outcome.fence.0,
@@ -341,6 +337,7 @@ fn outcome_to_wire(outcome: &Outcome) -> v1::Outcome {
         start_time: Some(timestamp(outcome.started_at)),
         duration: Some(duration(outcome.duration)),
         outputs: outputs.collect(),
+        artifacts: outcome.artifacts.to_wire(),
         metadata: outcome.metadata.to_wire(),
         log: outcome.log.to_wire(),
         last_lines: outcome.last_lines.to_string(),
@@ -365,34 +362,48 @@ fn outcome_from_wire(message: v1::Outcome) -> Result<Outcome, MalformedMessage> 
         started_at: wall_time(&required(message.start_time, "start_time")?),
         duration: span(&required(message.duration, "duration")?),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: WireField::from_wire(message.log)?,
         last_lines: Arc::from(message.last_lines),
         usage: WireField::from_wire(message.usage)?,
     };
     let metadata = WireField::from_wire(message.metadata).map_err(PayloadError::from);
-    Ok(match (outputs_from_wire(message.outputs), metadata) {
-        (Ok(outputs), Ok(metadata)) => Outcome {
+    let outputs = outputs_from_wire(message.outputs);
+    let artifacts = artifacts_from_wire(message.artifacts);
+    Ok(match (outputs, artifacts, metadata) {
+        (Ok(outputs), Ok(artifacts), Ok(metadata)) => Outcome {
             outputs,
+            artifacts,
             metadata,
             ..outcome
         },
-        (Err(error), _) | (_, Err(error)) => outcome.with_invalid_outputs(&error.to_string()),
+        (Err(error), _, _) | (_, Err(error), _) | (_, _, Err(error)) => {
+            outcome.with_invalid_outputs(&error.to_string())
+        }
     })
+}
+
+fn artifacts_from_wire(records: Vec<ArtifactRecord>) -> Result<Vec<Artifact>, PayloadError> {
+    let artifacts = Vec::<Artifact>::from_wire(records)?;
+    if !artifacts.is_sorted_by(|a, b| a.key() < b.key()) {
+        return Err(MalformedMessage("artifacts (unsorted or duplicate)").into());
+    }
+    Ok(artifacts)
 }
 
 fn outputs_from_wire(messages: Vec<v1::TrialOutput>) -> Result<Vec<OutputValue>, PayloadError> {
     let mut outputs = Vec::with_capacity(messages.len());
     for output in messages {
         outputs.push(OutputValue {
-            key: output_key(output.kind, &output.name)?,
             value: parse_value(&output.name, &output.json)?,
+            name: output.name.into(),
             source: output_source_from_wire(output.source)?,
         });
     }
 
-    outputs.sort_by(|a, b| a.key.cmp(&b.key));
-    if outputs.windows(2).any(|pair| pair[0].key == pair[1].key) {
+    outputs.sort_by(|a, b| a.name.cmp(&b.name));
+    if outputs.windows(2).any(|pair| pair[0].name == pair[1].name) {
         return Err(MalformedMessage("outputs (duplicate name)").into());
     }
     Ok(outputs)

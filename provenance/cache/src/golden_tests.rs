@@ -10,6 +10,7 @@ use dagmar_storage::references::References;
 use dagmar_storage::replay::{RecordedResults, RecordedStep};
 use dagmar_storage::trace::*;
 use dagmar_support::golden::frozen;
+use dagmar_types::artifact::{Artifact, ArtifactFile, ArtifactTree};
 use dagmar_types::code_fingerprint::EntryPoints;
 use dagmar_types::envelope::{EnvelopeKind, seal};
 use dagmar_types::error::{Code, Error};
@@ -130,10 +131,32 @@ fn code() -> TracedCode {
 
 fn output() -> OutputValue {
     OutputValue {
-        key: "model".into(),
+        name: "model".into(),
         value: Value::text("linear"),
         source: OutputSource::File,
     }
+}
+
+fn artifacts() -> Vec<Artifact> {
+    let file = ArtifactFile {
+        path: "model.pt".into(),
+        blob: digest(1),
+        size: 2,
+        is_executable: false,
+        is_stored: true,
+    };
+    let tree = ArtifactTree {
+        base: "plots".into(),
+        tree: dagmar_types::data::TreeRef {
+            root: digest(3),
+            hash: digest(4),
+            files: 5,
+            size: 6,
+        },
+        paths: digest(7),
+        is_stored: false,
+    };
+    vec![Artifact::File(file), Artifact::Tree(tree)]
 }
 
 fn metadata() -> StepMetadata {
@@ -166,6 +189,7 @@ fn trace() -> Trace {
         ],
         result: Some(TracedResult {
             outputs: vec![output()],
+            artifacts: artifacts(),
             metadata: metadata(),
             returns: vec!["model".into()],
             log: Some(digest(9)),
@@ -216,7 +240,7 @@ fn a_trace_is_stable() {
     trace.ignored.patterns.push("logs/**".into());
     trace.ignored.read.push(TracedPath::new("logs/read"));
     trace.ignored.written.push(TracedPath::new("logs/written"));
-    let golden = OneBlob(frozen("trace-v7.bin", &trace.to_bytes()));
+    let golden = OneBlob(frozen("trace-v8.bin", &trace.to_bytes()));
     assert_eq!(Trace::load(&golden, digest(0)), Ok(trace));
 }
 
@@ -269,7 +293,9 @@ fn recorded_results_are_stable() {
     let step = RecordedStep {
         failure: Some(ExitReason::Code(3)),
         outputs: vec![output()],
+        artifacts: artifacts(),
         metadata: metadata(),
+        input_artifacts: artifacts(),
         inputs: [(Arc::from("rate"), digest(2))].into(),
         items: vec!["fold".into()],
         index_names: vec!["index".into()],
@@ -282,6 +308,6 @@ fn recorded_results_are_stable() {
         steps: [(Arc::from("fit"), step)].into(),
         charge: dagmar_storage::Charge::default(),
     };
-    let golden = OneBlob(frozen("recorded-results-v5.bin", &results.to_bytes()));
+    let golden = OneBlob(frozen("recorded-results-v6.bin", &results.to_bytes()));
     assert_eq!(RecordedResults::load(&golden, digest(0)), Ok(results));
 }

@@ -19,6 +19,7 @@ use super::namespace::{DataFinder, Namespace, directory_name, layer_at, may_hold
 pub fn of_run(source: &dyn BlobSource, mut run_log: RunLog) -> Result<Tree, Error> {
     // The inputs of a run are not among its results.
     run_log.record.initial_parameters.clear();
+    run_log.record.context.given_artifacts.clear();
     let namespace = Namespace::load(source, run_log, None, Path::new(""))?;
     tree::flatten(source, namespace.layers, Path::new(""), &is_stored)
 }
@@ -28,7 +29,7 @@ pub fn returned_by(source: &dyn BlobSource, step: &NodeRecord) -> Result<Tree, E
     let mut layers = Vec::new();
     let mut finder = DataFinder::new(source);
     for (name, value) in &step.outputs {
-        if may_hold_data(name, value) {
+        if may_hold_data(value) {
             finder.visit(directory_name(name), value, &mut |place, data| {
                 layers.push(layer_at(&place, &data));
             })?;

@@ -17,8 +17,9 @@ use dagmar_api::{RunLog, StepFilter};
 use dagmar_run_log::{NodeRecord, RunLogEntry, ShownFile};
 use dagmar_storage::BlobSource;
 use dagmar_storage::tree::{Layer, LayerContent};
-use dagmar_types::artifact::{self, Artifact};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::collections::SortedMap;
+use dagmar_types::data::TreeRef;
 use dagmar_types::data::{self, DataRef};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{Graph, NodeKind, REDUCER_FRAME, is_inside};
@@ -26,10 +27,9 @@ use dagmar_types::ids::Digest;
 use dagmar_types::json_scan::{self, Token};
 use dagmar_types::large_value;
 use dagmar_types::limits::{PIPELINE_DEPTH_MAX, TREE_PATH_BYTES_MAX};
-use dagmar_types::output::OutputKind;
 use dagmar_types::parameter::constant_hash;
 use dagmar_types::scope::Scope;
-use dagmar_types::scratch_files::{self, ScratchFiles};
+use dagmar_types::scratch_files;
 use dagmar_types::tagged::Tag;
 use dagmar_types::value::Value;
 
@@ -56,6 +56,8 @@ struct StepData {
     step: Arc<str>,
     position: StepPosition,
     outputs: Vec<(Arc<str>, Value)>,
+    artifacts: Vec<Artifact>,
+    scratch_files: Option<TreeRef>,
 }
 
 /// Where a step is in its run, which decides the precedence and the places of its outputs.
@@ -91,11 +93,12 @@ impl Namespace {
     ) -> Result<Namespace, Error> {
         let mut steps = Vec::new();
         if step.is_none() {
-            let outputs = run_log.record.initial_parameters.clone();
             steps.push(StepData {
                 step: Arc::default(),
                 position: StepPosition::default(),
-                outputs,
+                outputs: run_log.record.initial_parameters.clone(),
+                artifacts: run_log.record.context.initial_artifacts(),
+                scratch_files: None,
             });
         }
         steps.extend(steps_with_data(run_log, step)?);
@@ -105,22 +108,24 @@ impl Namespace {
         let mut namespace = Namespace::default();
         let mut artifacts = Vec::new();
         let mut parameters = SortedMap::<_, Parameter>::new();
-        for StepData {
-            step,
-            position,
-            mut outputs,
-        } in steps
-        {
-            let scratch = scratch_layer(&step, &outputs).filter(|layer| layer.overlaps(path));
-            namespace.scratch_layers.extend(scratch);
-            outputs.sort_by_cached_key(|(name, value)| (artifact::position(value), name.clone()));
-            for (name, value) in outputs {
-                if let Some(artifact) = Artifact::from_output(&name, &value) {
-                    if artifact.overlaps(path) {
-                        artifacts.push(Layer::from(&artifact));
-                    }
-                } else if may_hold_data(&name, &value) {
-                    parameters.entry(name).or_default().write(&position, value);
+        for data in steps {
+            let scratch = data
+                .scratch_files
+                .map(|tree| scratch_layer(&data.step, tree));
+            namespace
+                .scratch_layers
+                .extend(scratch.filter(|layer| layer.overlaps(path)));
+            for artifact in &data.artifacts {
+                if artifact.overlaps(path) {
+                    artifacts.push(Layer::from(artifact));
+                }
+            }
+            for (name, value) in data.outputs {
+                if may_hold_data(&value) {
+                    parameters
+                        .entry(name)
+                        .or_default()
+                        .write(&data.position, value);
                 }
             }
         }
@@ -165,14 +170,14 @@ impl Namespace {
         let mut finder = DataFinder::new(source);
         for (name, value) in scope.flatten() {
             let place = directory_name(&name);
-            if is_wanted(&place) && may_hold_data(&name, &value) {
+            if is_wanted(&place) && may_hold_data(&value) {
                 finder.visit(place, &value, &mut |place, data| {
                     namespace.add(place, &data)
                 })?;
             }
         }
 
-        let artifacts = scope.artifacts_where(&|path| is_wanted(Path::new(path)));
+        let artifacts = scope.artifacts_where(&|artifact| is_wanted(Path::new(artifact.path())));
         namespace.layers.extend(artifacts.iter().map(Layer::from));
         Ok(namespace)
     }
@@ -268,17 +273,15 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
     // The number of frames around the selected step. A dot path alternates between steps and
     // frames.
     let selected_depth = selected.map_or(0, |path| path.split('.').count() / 2);
-    let mut add = |NodeRecord {
-                       path, mut outputs, ..
-                   }| {
-        outputs.retain(|(key, value)| {
-            !OutputKind::Parameter.matches(key) || may_hold_data(key, value)
-        });
-        if !outputs.is_empty() && selected.is_none_or(|selected| is_inside(&path, selected)) {
+    let mut add = |mut node: NodeRecord| {
+        if has_data(&node) && selected.is_none_or(|selected| is_inside(&node.path, selected)) {
+            node.outputs.retain(|(_, value)| may_hold_data(value));
             steps.push(StepData {
-                position: StepPosition::of(&graph, &path, selected_depth),
-                step: path,
-                outputs,
+                position: StepPosition::of(&graph, &node.path, selected_depth),
+                step: node.path,
+                outputs: node.outputs,
+                artifacts: node.artifacts,
+                scratch_files: node.metadata.kept_scratch_files(),
             });
         }
     };
@@ -287,9 +290,7 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
         filter.apply(entry?, &mut |entry| {
             match entry {
                 RunLogEntry::Node(node) => add(node),
-                RunLogEntry::Repeated(folded)
-                    if folded.nodes.iter().any(|node| !node.outputs.is_empty()) =>
-                {
+                RunLogEntry::Repeated(folded) if folded.nodes.iter().any(has_data) => {
                     for node in folded.unfold().flat_map(|(_, nodes)| nodes) {
                         add(node);
                     }
@@ -301,6 +302,12 @@ fn steps_with_data(run_log: RunLog, selected: Option<&str>) -> Result<Vec<StepDa
     }
     filter.check_found(&run_log.record.run_id)?;
     Ok(steps)
+}
+
+fn has_data(node: &NodeRecord) -> bool {
+    node.outputs.iter().any(|(_, value)| may_hold_data(value))
+        || !node.artifacts.is_empty()
+        || node.metadata.kept_scratch_files().is_some()
 }
 
 impl StepPosition {
@@ -336,20 +343,16 @@ impl StepPosition {
     }
 }
 
-fn scratch_layer(step: &str, outputs: &[(Arc<str>, Value)]) -> Option<Layer> {
-    let content = LayerContent::Tree(ScratchFiles::from_outputs(outputs).kept?);
+fn scratch_layer(step: &str, tree: TreeRef) -> Layer {
+    let content = LayerContent::Tree(tree);
     let mut path = PathBuf::from(scratch_files::DIRECTORY);
     path.extend(step.split('.').map(directory_name));
-    Some(Layer { path, content })
+    Layer { path, content }
 }
 
 /// Whether an output may refer to files or directories. Any large value may, since its text is in a
 /// blob that is not read here.
-pub fn may_hold_data(key: &str, value: &Value) -> bool {
-    OutputKind::Parameter.matches(key) && has_references(value)
-}
-
-fn has_references(value: &Value) -> bool {
+pub fn may_hold_data(value: &Value) -> bool {
     data::references_in(value).next().is_some() || large_value::has_references(value)
 }
 
@@ -451,7 +454,7 @@ impl<'a> DataFinder<'a> {
             text => text?,
         };
         let value = Value::from_raw_json(String::from_utf8(text).unwrap_or_default());
-        if has_references(&value) {
+        if may_hold_data(&value) {
             return Ok(Some(value));
         }
         self.without_references.insert(blob);

@@ -175,9 +175,11 @@ fn search(
 #[cfg(test)]
 mod tests {
     use dagmar_storage::BlobStore;
+    use dagmar_types::artifact::Artifact;
     use dagmar_types::artifact::ArtifactFile;
     use dagmar_types::data::{DataRef, display_path};
     use dagmar_types::ids::Digest;
+    use dagmar_types::scope::FileEntry;
     use dagmar_types::scope::{Scope, ValueView};
 
     use super::*;
@@ -202,8 +204,8 @@ mod tests {
         let mut overlay = ValueView::default().with(&"model".into(), 0, model.to_value());
         let many = (10..40).map(|number| format!("many/{number}.png"));
         for path in many.chain(["out/a.png".to_owned(), "out/b/c.csv".to_owned()]) {
-            let output = file(&path).to_output();
-            overlay = overlay.with(&output.key, 0, output.value);
+            let entry = FileEntry::artifact(Artifact::File(file(&path)));
+            overlay = overlay.with_entry(entry.into(), 0);
         }
 
         let patterns = patterns

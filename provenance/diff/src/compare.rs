@@ -9,15 +9,13 @@ use std::sync::Arc;
 use dagmar_run_log::NodeRecord;
 use dagmar_run_log::display::{self, describe_value};
 use dagmar_types::artifact::{Artifact, PathPattern};
-use dagmar_types::artifact_listing::{self, ArtifactLister, PathDifference, artifacts_in};
+use dagmar_types::artifact_listing::{self, ArtifactLister, PathDifference};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::data::display_path;
 use dagmar_types::error::Error;
 use dagmar_types::formatting::{artifact_name, format_count, format_tree};
 use dagmar_types::graph::Graph;
-use dagmar_types::output::OutputKind;
 use dagmar_types::parameter::is_hidden;
-use dagmar_types::value::Value;
 
 use crate::metrics::{LastValues, LoggedMetrics};
 
@@ -130,11 +128,11 @@ fn expand_directories(
         return Ok(outputs);
     };
 
-    let sides = pair.map(|node| node.map_or_else(Vec::new, |node| artifacts_in(&node.outputs)));
+    let sides = pair.map(|node| node.map_or(&[][..], |node| &node.artifacts));
     if !sides.iter().any(|side| artifact_listing::has_tree(side)) {
         return Ok(outputs);
     }
-    match compare_files([&sides[0], &sides[1]], varies, lister) {
+    match compare_files(sides, varies, lister) {
         Ok(files) => {
             outputs.retain(|output| !is_differing_artifact(output));
             // Nothing before this index was removed, so the files take the place of the artifacts.
@@ -222,15 +220,13 @@ pub fn display_name(attribute: String) -> String {
     }
 }
 
-fn parameter_and_file_attributes(values: &[(Arc<str>, Value)]) -> Attributes {
+fn output_and_file_attributes(node: &NodeRecord) -> Attributes {
     let mut attributes = Attributes::new();
-    for (name, value) in values {
-        if OutputKind::Parameter.matches(name) {
-            attributes.insert(format!("output {name}"), describe_value(value));
-        }
+    for (name, value) in &node.outputs {
+        attributes.insert(format!("output {name}"), describe_value(value));
     }
 
-    for artifact in artifacts_in(values) {
+    for artifact in &node.artifacts {
         let mut text = format!("{:.12}", artifact.hash());
         if let Artifact::Tree(tree) = &artifact {
             text += &format!(" ({})", format_tree(&tree.tree));
@@ -249,7 +245,7 @@ fn result_attributes(node: Option<&NodeRecord>, metrics: LastValues) -> Attribut
     let Some(node) = node else {
         return Attributes::new();
     };
-    let mut attributes = parameter_and_file_attributes(&node.outputs);
+    let mut attributes = output_and_file_attributes(node);
     for (name, text) in metrics {
         // A returned metric is already listed as an output, and must not appear twice.
         if !attributes.contains_key(&format!("output {name}")) {
@@ -273,6 +269,7 @@ mod tests {
     use dagmar_types::data::{DataRef, TreeRef};
     use dagmar_types::graph::Section;
     use dagmar_types::ids::Digest;
+    use dagmar_types::value::Value;
 
     use super::*;
 
@@ -300,18 +297,18 @@ mod tests {
                 size: 3,
             };
             let mut side = node("load", NodeStatus::Succeeded);
-            let output = ArtifactTree {
+            side.artifacts = vec![Artifact::Tree(ArtifactTree {
                 base: "out".into(),
                 tree,
+                paths: hash,
                 is_stored: true,
-            }
-            .to_output(hash);
+            })];
             let data = DataRef::Dir {
                 name: "raw".into(),
                 tree,
             }
             .to_value();
-            side.outputs = vec![("data".into(), data), (output.key, output.value)];
+            side.outputs = vec![("data".into(), data)];
             side
         };
 

@@ -180,7 +180,7 @@ impl Retention for StandaloneBackend {
         for (run, _) in live_directory::list(&self.project)? {
             let mut context = RunContext::default();
             recorded_code::apply(&self.project.live_dir(&run), &mut context)?;
-            blobs::follow_snapshots(references, &context)?;
+            blobs::follow_context(references, &context)?;
         }
         Ok(())
     }

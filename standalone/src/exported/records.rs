@@ -231,6 +231,7 @@ pub fn empty_record(path: &str, status: NodeStatus, reason: &str) -> NodeRecord 
         attempts: Vec::new(),
         end_index: None,
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         exported: Vec::new(),
         frame_count: 0,

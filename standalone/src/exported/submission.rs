@@ -135,6 +135,7 @@ fn context_for_run(template: RunContext, bound: RunContext) -> RunContext {
         configuration_file: template.configuration_file,
         data_paths: template.data_paths,
         is_single_step: template.is_single_step,
+        given_artifacts: template.given_artifacts,
         export_time: template.export_time,
 
         // How steps run, and where the results go.

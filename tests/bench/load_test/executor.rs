@@ -183,6 +183,7 @@ impl RunningStep {
             started_at: self.started_at,
             duration: now.wall.since(self.started_at),
             outputs: Vec::new(),
+            artifacts: Vec::new(),
             metadata: Default::default(),
             log: None,
             last_lines: Arc::default(),

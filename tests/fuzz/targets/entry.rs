@@ -10,7 +10,7 @@ use dagmar_types::ids::LogIndex;
 
 use super::snapshot::{GOLDEN_SNAPSHOT, LEVEL};
 
-const GOLDEN_BATCH: &[u8] = include_bytes!("../../golden/files/batch-v11.bin");
+const GOLDEN_BATCH: &[u8] = include_bytes!("../../golden/files/batch-v12.bin");
 
 /// Encoded batches without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -87,9 +87,9 @@ fn start(name: &str, json: &str) -> v1::lease_response::Message {
         ..Default::default()
     };
     let entries = [
-        Entry::Value(v1::RankedValue {
-            value: Some(value),
-            rank: 0,
+        Entry::ScopeEntry(v1::ScopeEntry {
+            content: Some(v1::scope_entry::Content::Value(value)),
+            ..Default::default()
         }),
         Entry::Scope(v1::ScopeDefinition {
             number: 0,

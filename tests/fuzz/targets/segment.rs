@@ -9,8 +9,8 @@ use dagmar_types::envelope::{EnvelopeKind, HEADER_BYTES, seal};
 use dagmar_types::ids::Digest;
 use dagmar_types::limits::FOLDED_FRAMES_MAX;
 
-const MANIFEST: &[u8] = include_bytes!("../../golden/files/manifest-v6.bin");
-const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v6.bin");
+const MANIFEST: &[u8] = include_bytes!("../../golden/files/manifest-v7.bin");
+const SEGMENT: &[u8] = include_bytes!("../../golden/files/segment-v7.bin");
 
 /// Encoded segments without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

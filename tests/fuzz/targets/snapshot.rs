@@ -6,7 +6,7 @@ use dagmar_types::envelope::{EnvelopeKind, HEADER_BYTES, seal};
 /// The rule level of [`GOLDEN_SNAPSHOT`], which is also the version of its envelope.
 pub const LEVEL: u16 = 11;
 /// One chunk in its envelope.
-pub const GOLDEN_SNAPSHOT: &[u8] = include_bytes!("../../golden/files/snapshot-v11.bin");
+pub const GOLDEN_SNAPSHOT: &[u8] = include_bytes!("../../golden/files/snapshot-v12.bin");
 
 /// Encoded chunks without their envelope.
 pub fn seeds() -> Vec<Vec<u8>> {

@@ -33,7 +33,7 @@ fn a_compiled_graph_keeps_its_bytes_and_runs() {
 
 #[test]
 fn a_bundle_is_imported_with_its_logs_code_and_artifacts() {
-    let bundle = dagmar_support::golden::recorded("bundle-v6.tar", || {
+    let bundle = dagmar_support::golden::recorded("bundle-v7.tar", || {
         let project = TestProject::with(PIPELINE);
         output(&project, &["run", "--run-id", "r"]);
         output(&project, &["export", "r", "-o", "r.tar"]);

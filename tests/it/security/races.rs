@@ -35,6 +35,7 @@ fn forged_successes() -> FromWorker {
         started_at: WallTime(0),
         duration: Span(1),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),

@@ -279,7 +279,7 @@ fn key_of(x: u64) -> CallKey {
 
 fn output_value(name: &str, value: Value) -> OutputValue {
     OutputValue {
-        key: name.into(),
+        name: name.into(),
         value,
         source: OutputSource::File,
     }

@@ -255,7 +255,7 @@ fn forge_outcome(fence: Fence, random: &mut Random) -> Outcome {
         TrialStatus::Failed(ExitReason::OutOfMemory),
     ];
     let output = OutputValue {
-        key: random.pick(&OUTPUT_NAMES).into(),
+        name: random.pick(&OUTPUT_NAMES).into(),
         value: Value::infer("forged"),
         source: OutputSource::File,
     };
@@ -265,6 +265,7 @@ fn forge_outcome(fence: Fence, random: &mut Random) -> Outcome {
         started_at: WallTime(i64::MAX),
         duration: Span(u64::MAX),
         outputs: vec![output],
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),

@@ -242,7 +242,7 @@ impl World {
         let mut outcomes = vec![outcome(fence, status, BootTime(0))];
         if status == TrialStatus::Succeeded {
             outcomes[0].outputs = vec![OutputValue {
-                key: "result".into(),
+                name: "result".into(),
                 value: Value::text(result),
                 source: OutputSource::File,
             }];

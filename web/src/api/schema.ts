@@ -293,6 +293,20 @@ export interface components {
          * @enum {string}
          */
         ArtifactKind: "ARTIFACT_KIND_UNSPECIFIED" | "ARTIFACT_KIND_FILE" | "ARTIFACT_KIND_DIRECTORY" | "ARTIFACT_KIND_LINK" | "ARTIFACT_KIND_OBJECT";
+        /** @description The file or the directory that one pattern of `catalog.put` has stored. */
+        ArtifactRecord: {
+            /** @description Relative to the directory of the step. Empty for that directory itself. */
+            path?: string;
+            /** @description The hash of the content, in hexadecimal. */
+            sha256?: string;
+            /** @description The size in bytes. For a directory, the total size of its files. */
+            size?: number;
+            executable?: boolean;
+            /** @description Only hashes were recorded. */
+            hashOnly?: boolean;
+            /** @description Absent for a file. */
+            directory?: components["schemas"]["DirectoryRecord"];
+        };
         /** @description A path among the artifacts of a run or a step. These are the files that steps have put, and the files, directories and objects in parameters, below the names of those parameters. */
         ArtifactSelector: {
             runId?: string;
@@ -360,6 +374,8 @@ export interface components {
             recordIndex?: number;
             /** @description Absent until the attempt has ended, and if nothing was measured, as for a cache hit. */
             usage?: components["schemas"]["ResourceUsage"];
+            /** @description The artifacts of earlier steps that its `catalog.get` may have matched. */
+            artifacts?: components["schemas"]["ArtifactRecord"][];
             /** @description The processes of a step with `nodes`, in order. ReadLogs names their logs STEP[RANK]. */
             ranks?: components["schemas"]["RankRecord"][];
         };
@@ -614,6 +630,14 @@ export interface components {
          * @enum {string}
          */
         CauseKind: "CAUSE_KIND_UNSPECIFIED" | "CAUSE_KIND_DEFINITION" | "CAUSE_KIND_PARAMETER" | "CAUSE_KIND_PARAMETER_FILE" | "CAUSE_KIND_PROJECT_FILE" | "CAUSE_KIND_CREDENTIAL_FILE" | "CAUSE_KIND_ARTIFACT" | "CAUSE_KIND_EXTERNAL_FILE" | "CAUSE_KIND_PROGRAM" | "CAUSE_KIND_PACKAGE" | "CAUSE_KIND_PYTHON" | "CAUSE_KIND_SYSTEM" | "CAUSE_KIND_IMAGE" | "CAUSE_KIND_VARIABLE" | "CAUSE_KIND_SECRET" | "CAUSE_KIND_NETWORK" | "CAUSE_KIND_WORKER" | "CAUSE_KIND_COMMIT" | "CAUSE_KIND_NOT_COMPARABLE" | "CAUSE_KIND_NOT_DETERMINISTIC" | "CAUSE_KIND_EARLIER_STEP" | "CAUSE_KIND_UPSTREAM";
+        /** @description Files of the project that a step has changed in its own copy, and that later steps do not get. */
+        ChangedFiles: {
+            /** @description The first of a range of paths, from the root of the project. Usually the range has one file. */
+            first?: string;
+            last?: string;
+            /** @description The path of the step. */
+            step?: string;
+        };
         /** @description Changes were dropped because the client read too slowly. */
         ChangesMissed: {
             /** @description The number of dropped changes. */
@@ -985,6 +1009,14 @@ export interface components {
         Digest: {
             /** @description 32 bytes. */
             sha256?: string;
+        };
+        /** @description The files of an artifact that is a directory. ListArtifacts lists them. */
+        DirectoryRecord: {
+            fileCount?: number;
+            /** @description The hash of the blob that lists the files, in hexadecimal. */
+            listing?: string;
+            /** @description The hash of their paths, in hexadecimal. */
+            paths?: string;
         };
         DiscardCorruptBlobRequest: {
             /** @description The SHA-256 of the blob. */
@@ -1567,6 +1599,14 @@ export interface components {
             /** @description That store is a bucket, for which the coordinator may be able to sign URLs. */
             hasUrls?: boolean;
         };
+        /** @description Salted hashes of the Python globals that the code of a step names. */
+        GlobalHashes: {
+            salt?: string;
+            /** @description The first hexadecimal digits of each hash, by the name of the global. */
+            hashes?: {
+                [key: string]: string;
+            };
+        };
         /** @description The GPUs that an attempt held, and what it made of them. */
         GpuUsage: {
             /** @description As `nvidia-smi` prints it, such as `NVIDIA H200`. */
@@ -2107,12 +2147,11 @@ export interface components {
             /** @description False if their runs were removed. */
             isAdopted?: boolean;
         };
-        /** @description A parameter or an artifact. Values of different kinds may have the same name. */
+        /** @description A parameter, or an output of a step. */
         NamedValue: {
             name?: string;
             /** @description The value as JSON, formatted like Python's `json.dumps`. */
             json?: string;
-            kind?: components["schemas"]["OutputKind"];
             /** @description For a step's output: a map keeps only the value of its last item, instead of collecting a list. */
             exported?: boolean;
         };
@@ -2181,7 +2220,7 @@ export interface components {
             attempts?: components["schemas"]["AttemptRecord"][];
             /** @description The index of the Raft log entry that ended the step. */
             endIndex?: number;
-            /** @description The parameters and artifacts that the step produced. */
+            /** @description The values that the step has returned. */
             outputs?: components["schemas"]["NamedValue"][];
             /** @description For a composite: the number of items, branches or iterations. */
             frameCount?: number;
@@ -2193,6 +2232,8 @@ export interface components {
              */
             waitEndTime?: string;
             metadata?: components["schemas"]["StepMetadata"];
+            /** @description What the step has stored. Where several contain a path, the last one counts. */
+            artifacts?: components["schemas"]["ArtifactRecord"][];
         };
         /**
          * @description Status of a node or a frame.
@@ -2215,11 +2256,6 @@ export interface components {
             /** @description The state as in `dagmar ls`, such as `running` or `paused`. */
             state?: string;
         };
-        /**
-         * @description What a NamedValue holds.
-         * @enum {string}
-         */
-        OutputKind: "OUTPUT_KIND_UNSPECIFIED" | "OUTPUT_KIND_PARAMETER" | "OUTPUT_KIND_FILE" | "OUTPUT_KIND_SCRATCH";
         /** @description Where a small file is in a blob that holds many. Download the blob with BlobService.GetBlobs. */
         PackLocation: {
             /** @description The hash of the blob, in hexadecimal. */
@@ -3299,6 +3335,8 @@ export interface components {
             isSingleStep?: boolean;
             /** @description Internal: what the results that it has read were made from. They can make this run stale. */
             inheritedSources?: components["schemas"]["InheritedSource"][];
+            /** @description If the run is one step of another run: the artifacts that the step got there. Where several contain a path, the last one counts. */
+            givenArtifacts?: components["schemas"]["ArtifactRecord"][];
         };
         /** @description The deployed pipeline to which a run belongs, and what triggered the run. */
         RunDeployment: {
@@ -3522,6 +3560,12 @@ export interface components {
             worker?: string;
             /** @description Absent if its process has not started or has just ended, and if the worker does not answer. */
             process?: components["schemas"]["RunningProcess"];
+        };
+        /** @description The files in the scratch directory of a failed step. ListArtifacts lists them under `scratch`. */
+        ScratchFiles: {
+            kept?: components["schemas"]["TreeRef"];
+            /** @description The files that were not kept, and why, as a text for people. */
+            dropped?: string;
         };
         /** @description The secret provider from the configuration file. Never contains secret values. */
         SecretsConfig: {
@@ -3779,7 +3823,7 @@ export interface components {
          * @enum {string}
          */
         StepKind: "STEP_KIND_UNSPECIFIED" | "STEP_KIND_COMMAND" | "STEP_KIND_PYTHON" | "STEP_KIND_NOTEBOOK" | "STEP_KIND_APPROVAL" | "STEP_KIND_WAIT" | "STEP_KIND_RUN" | "STEP_KIND_STUB" | "STEP_KIND_MAP" | "STEP_KIND_LOOP" | "STEP_KIND_GROUP" | "STEP_KIND_FRAME" | "STEP_KIND_CALLS";
-        /** @description What the run log keeps about the result of a step, besides its outputs. */
+        /** @description What the run log keeps about the result of a step, besides its outputs and artifacts. */
         StepMetadata: {
             metrics?: components["schemas"]["MetricSummary"];
             /** @description The code that ran, by its type, such as `docker` for the digest of an image. */
@@ -3794,20 +3838,20 @@ export interface components {
             /** @description Set if a reproduction has returned a recorded result, which also counts as a cache hit. */
             replay?: components["schemas"]["ReplayStatus"];
             adoption?: components["schemas"]["StepAdoption"];
-            /** @description The files that the step wrote and did not store, as a text for people. */
-            unstoredFiles?: string;
+            unstoredFiles?: components["schemas"]["UnstoredFiles"];
             /** @description Why a Python step has repeated imports: it was not forked, or its fork server lacked a package. */
             coldStart?: string;
             /** @description What a failed step inside a call has raised, for the function that waits for it. */
             exception?: string;
-            /** @description Salted hashes of the Python globals that the step's code names: a line with the salt, and a line `HASH NAME` for each. */
-            globals?: string;
+            globals?: components["schemas"]["GlobalHashes"];
             /** @description The races with steps that had ended before this one, errors first. */
             races?: components["schemas"]["Race"][];
             /** @description Set if the step held GPUs that its worker can measure. */
             gpu?: components["schemas"]["GpuUsage"];
             /** @description The step has looked for a GPU on a worker that has one, without having requested it. */
             hasMissedGpu?: boolean;
+            changedFiles?: components["schemas"]["ChangedFiles"][];
+            scratchFiles?: components["schemas"]["ScratchFiles"];
         };
         /** @description A top-level step of a run, or a nested map. */
         StepProgress: {
@@ -3936,6 +3980,7 @@ export interface components {
             isCritical?: boolean;
             kind?: components["schemas"]["StepKind"];
             metadata?: components["schemas"]["StepMetadata"];
+            artifacts?: components["schemas"]["ArtifactRecord"][];
         };
         TokenSummary: {
             id?: string;
@@ -3978,6 +4023,16 @@ export interface components {
             /** @description The calls and streamed items that those steps are in. */
             addedFrames?: components["schemas"]["FrameRecord"][];
         };
+        /** @description A directory in the catalog. */
+        TreeRef: {
+            /** @description The SHA-256 of the blob that lists its entries. */
+            root?: string;
+            /** @description The hash of its names and contents. */
+            hash?: string;
+            fileCount?: number;
+            /** @description The total size of its files in bytes. */
+            size?: number;
+        };
         /**
          * @description The event that started a run. Of several conditions, it is the last that came to hold.
          * @enum {string}
@@ -4002,6 +4057,18 @@ export interface components {
              * @description When the last of these runs ended.
              */
             lastEndTime?: string;
+        };
+        /** @description One of UnstoredFiles. */
+        UnstoredFile: {
+            /** @description Relative to the directory of the step. */
+            path?: string;
+            size?: number;
+        };
+        /** @description The files that a step wrote in its workspace and did not store. */
+        UnstoredFiles: {
+            /** @description A few of the files, the largest first. */
+            largest?: components["schemas"]["UnstoredFile"][];
+            count?: number;
         };
         UpdateBackfillRequest: {
             id?: number;
@@ -4126,6 +4193,7 @@ export type ApproveStepRequest = components['schemas']['ApproveStepRequest'];
 export type ApproveStepResponse = components['schemas']['ApproveStepResponse'];
 export type Artifact = components['schemas']['Artifact'];
 export type ArtifactKind = components['schemas']['ArtifactKind'];
+export type ArtifactRecord = components['schemas']['ArtifactRecord'];
 export type ArtifactSelector = components['schemas']['ArtifactSelector'];
 export type AttemptEnd = components['schemas']['AttemptEnd'];
 export type AttemptMetrics = components['schemas']['AttemptMetrics'];
@@ -4153,6 +4221,7 @@ export type CancelRunRequest = components['schemas']['CancelRunRequest'];
 export type CancelRunResponse = components['schemas']['CancelRunResponse'];
 export type Cause = components['schemas']['Cause'];
 export type CauseKind = components['schemas']['CauseKind'];
+export type ChangedFiles = components['schemas']['ChangedFiles'];
 export type ChangesMissed = components['schemas']['ChangesMissed'];
 export type Checkpoint = components['schemas']['Checkpoint'];
 export type ChildPartition = components['schemas']['ChildPartition'];
@@ -4187,6 +4256,7 @@ export type DiffRunsRequest = components['schemas']['DiffRunsRequest'];
 export type DiffRunsResponse = components['schemas']['DiffRunsResponse'];
 export type Difference = components['schemas']['Difference'];
 export type Digest = components['schemas']['Digest'];
+export type DirectoryRecord = components['schemas']['DirectoryRecord'];
 export type DiscardCorruptBlobRequest = components['schemas']['DiscardCorruptBlobRequest'];
 export type DiscardCorruptBlobResponse = components['schemas']['DiscardCorruptBlobResponse'];
 export type DrainWorkerRequest = components['schemas']['DrainWorkerRequest'];
@@ -4263,6 +4333,7 @@ export type GetTimelineRequest = components['schemas']['GetTimelineRequest'];
 export type GetTimelineResponse = components['schemas']['GetTimelineResponse'];
 export type GetTransferOptionsRequest = components['schemas']['GetTransferOptionsRequest'];
 export type GetTransferOptionsResponse = components['schemas']['GetTransferOptionsResponse'];
+export type GlobalHashes = components['schemas']['GlobalHashes'];
 export type GpuUsage = components['schemas']['GpuUsage'];
 export type HandshakeRequest = components['schemas']['HandshakeRequest'];
 export type HandshakeResponse = components['schemas']['HandshakeResponse'];
@@ -4342,7 +4413,6 @@ export type NodeRecord = components['schemas']['NodeRecord'];
 export type NodeStatus = components['schemas']['NodeStatus'];
 export type NotifierConfig = components['schemas']['NotifierConfig'];
 export type OpenRun = components['schemas']['OpenRun'];
-export type OutputKind = components['schemas']['OutputKind'];
 export type PackLocation = components['schemas']['PackLocation'];
 export type Parameter = components['schemas']['Parameter'];
 export type ParameterKind = components['schemas']['ParameterKind'];
@@ -4468,6 +4538,7 @@ export type RunSummary = components['schemas']['RunSummary'];
 export type RunTransfer = components['schemas']['RunTransfer'];
 export type RunningProcess = components['schemas']['RunningProcess'];
 export type RunningStep = components['schemas']['RunningStep'];
+export type ScratchFiles = components['schemas']['ScratchFiles'];
 export type SecretsConfig = components['schemas']['SecretsConfig'];
 export type ServiceTarget = components['schemas']['ServiceTarget'];
 export type SessionRole = components['schemas']['SessionRole'];
@@ -4515,9 +4586,12 @@ export type TrackerConfig = components['schemas']['TrackerConfig'];
 export type TransferLeadershipRequest = components['schemas']['TransferLeadershipRequest'];
 export type TransferLeadershipResponse = components['schemas']['TransferLeadershipResponse'];
 export type TransferredSteps = components['schemas']['TransferredSteps'];
+export type TreeRef = components['schemas']['TreeRef'];
 export type TriggerKind = components['schemas']['TriggerKind'];
 export type UncomparedLog = components['schemas']['UncomparedLog'];
 export type UnlistedDeliveries = components['schemas']['UnlistedDeliveries'];
+export type UnstoredFile = components['schemas']['UnstoredFile'];
+export type UnstoredFiles = components['schemas']['UnstoredFiles'];
 export type UpdateBackfillRequest = components['schemas']['UpdateBackfillRequest'];
 export type UpdateBackfillResponse = components['schemas']['UpdateBackfillResponse'];
 export type UpdateNamespaceRequest = components['schemas']['UpdateNamespaceRequest'];

@@ -1,21 +1,22 @@
 import { useMemo, useState } from "preact/hooks";
 import { useExpandedJson } from "@/api/large-values";
-import type { NamedValue } from "@/api/schema";
+import type { ArtifactRecord, NamedValue } from "@/api/schema";
 import { plural } from "@/lib/format";
-import { describeFile, describeValue, visibleValues } from "@/lib/values";
+import { describeArtifact, describeValue, visibleValues } from "@/lib/values";
 import { type Fact, Facts } from "./Page";
 import styles from "./Values.module.css";
 
 const FOLDED_CHARACTERS = 240;
 const FOLDED_LINES = 4;
 
-/** Parameters or outputs, without the hidden ones. */
-export function Values({ values }: { values?: NamedValue[] }) {
-  const facts = visibleValues(values).map((value): Fact => {
-    const { name = "", json = "null" } = value;
-    const file = describeFile(value);
-    return file ? [file.name, file.size] : [name, <Value key={name} json={json} />];
-  });
+/** Parameters or outputs, without the hidden ones, and artifacts. */
+export function Values(props: { values?: NamedValue[]; artifacts?: ArtifactRecord[] }) {
+  const { values, artifacts = [] } = props;
+  const facts: Fact[] = [];
+  for (const { name = "", json = "null" } of visibleValues(values)) {
+    facts.push([name, <Value key={name} json={json} />]);
+  }
+  for (const { name, size } of artifacts.map(describeArtifact)) facts.push([name, size]);
   return facts.length > 0 ? <Facts facts={facts} code /> : <p class="muted small">None</p>;
 }
 

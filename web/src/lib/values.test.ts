@@ -1,6 +1,6 @@
 import { expect, test } from "@playwright/test";
 import type { NamedValue } from "@/api/schema";
-import { describeFile, describeValue, visibleMetrics, visibleValues } from "./values";
+import { describeArtifact, describeValue, visibleMetrics, visibleValues } from "./values";
 
 test("references are described at any depth", () => {
   const file = '{"dagmar_data": "file", "name": "a.csv", "sha256": "00", "size": 2048}';
@@ -18,9 +18,9 @@ test("other values keep their digits", () => {
 });
 
 test("files and directories have sizes", () => {
-  const kind = "OUTPUT_KIND_FILE";
-  expect(describeFile({ kind, name: "a.csv", json: '"00 8"' })?.size).toBe("8 bytes");
-  expect(describeFile({ kind, name: "out//tree", json: '"00 11 3 1024"' })).toEqual({
+  expect(describeArtifact({ path: "a.csv", size: 8 }).size).toBe("8 bytes");
+  const directory = { fileCount: 3 };
+  expect(describeArtifact({ path: "out", sha256: "11", size: 1024, directory })).toEqual({
     path: "out",
     name: "out/",
     sha256: "11",
@@ -29,12 +29,8 @@ test("files and directories have sizes", () => {
 });
 
 test("hidden values and repeated metrics are left out", () => {
-  const outputs: NamedValue[] = [
-    { name: "_state", kind: "OUTPUT_KIND_PARAMETER" },
-    { name: "_SUCCESS", kind: "OUTPUT_KIND_FILE" },
-    { name: "score", kind: "OUTPUT_KIND_PARAMETER" },
-  ];
+  const outputs: NamedValue[] = [{ name: "_state" }, { name: "score" }];
   const metadata = { metrics: { lastValues: { score: {}, loss: {}, _step: {} } } };
   const visible = [...visibleValues(outputs), ...visibleMetrics({ outputs, metadata })];
-  expect(visible.map(({ name }) => name)).toEqual(["_SUCCESS", "score", "loss"]);
+  expect(visible.map(({ name }) => name)).toEqual(["score", "loss"]);
 });

@@ -1,31 +1,24 @@
 // Parameters and outputs as text for people.
 
-import type { NamedValue, TimelineRow } from "@/api/schema";
+import type { ArtifactRecord, NamedValue, TimelineRow } from "@/api/schema";
 import { formatSize, plural } from "./format";
 
 /** A reference to a value that is stored as a blob, with its hash and its size. */
 export const LARGE_VALUE = /\{"dagmar_value": "([0-9a-f]{64})", "bytes": (\d+)\}/g;
-
-const isFile = ({ kind }: NamedValue) => kind === "OUTPUT_KIND_FILE";
-const isParameter = ({ kind = "OUTPUT_KIND_PARAMETER" }: NamedValue) =>
-  kind === "OUTPUT_KIND_PARAMETER";
 
 /** The argument that a dynamic function gets besides its own. */
 const SECTION_ARGUMENT = "dagmar_section";
 
 const isHidden = ({ name = "" }: NamedValue) => name.startsWith("_") || name === SECTION_ARGUMENT;
 
-/** Tells later steps that a file of the project has changed. It is not an artifact. */
-const isChangedFile = ({ name = "" }: NamedValue) => name.startsWith("/changed/");
-
 /** Leaves out the values that a pipeline keeps for itself. */
 export function visibleValues(values: NamedValue[] = []): NamedValue[] {
-  return values.filter((value) => (isFile(value) ? !isChangedFile(value) : !isHidden(value)));
+  return values.filter((value) => !isHidden(value));
 }
 
 /** The last values of the metrics, without those that a function has also returned as parameters. */
 export function visibleMetrics({ outputs = [], metadata }: TimelineRow = {}): NamedValue[] {
-  const parameters = new Set(outputs.filter(isParameter).map(({ name }) => name));
+  const parameters = new Set(outputs.map(({ name }) => name));
   return Object.entries(metadata?.metrics?.lastValues ?? {})
     .map(([name, { json }]) => ({ name, json }))
     .filter((metric) => !parameters.has(metric.name) && !isHidden(metric))
@@ -35,20 +28,15 @@ export function visibleMetrics({ outputs = [], metadata }: TimelineRow = {}): Na
 /** Like `visibleValues`, but with the result of a call, which has only a hidden name. */
 export function visibleOutputs(outputs: NamedValue[] = []): NamedValue[] {
   const visible = visibleValues(outputs);
-  if (visible.some(isParameter)) return visible;
-  const results = outputs.filter(isParameter).map((output) => ({ ...output, name: "result" }));
-  return [...results, ...visible];
+  return visible.length > 0 ? visible : outputs.map((output) => ({ ...output, name: "result" }));
 }
 
-/** The name, the hash and the size of an output that is a file or a directory; undefined for any other. */
-export function describeFile(value: NamedValue) {
-  if (!isFile(value)) return undefined;
-  const { name = "", json = "" } = value;
-  const words = json.slice(1, -1).split(" ");
-  const [path = "", treeKey] = name.split("//");
-  if (!treeKey) return { path, name, sha256: words[0], size: formatSize(Number(words[1])) };
-  const size = `${plural(Number(words[2]), "file")}, ${formatSize(Number(words[3]))}`;
-  return { path, name: `${path || "."}/`, sha256: words[1], size };
+/** The name, the hash and the size of a stored file or directory. */
+export function describeArtifact({ path = "", sha256, size = 0, directory }: ArtifactRecord) {
+  const bytes = formatSize(size);
+  if (!directory) return { path, name: path, sha256, size: bytes };
+  const files = plural(directory.fileCount ?? 0, "file");
+  return { path, name: `${path || "."}/`, sha256, size: `${files}, ${bytes}` };
 }
 
 /** Replaces a pickle with its closest JSON, and a reference with a description. */

@@ -20,13 +20,13 @@ use dagmar_storage::tree::{
 use dagmar_storage::{BlobStore, BlobWriter, PinnedBlobs, code_snapshot, files, hash};
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::Stream;
+use dagmar_types::artifact::Artifact;
 use dagmar_types::artifact::{ArtifactFile, ArtifactTree, PathPattern, is_artifact_path};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{Catalog, Function, TaskCommand};
 use dagmar_types::ids::Digest;
-use dagmar_types::output::OutputValue;
 
 use super::EndedTrial;
 use super::cache::TracedFile;
@@ -100,9 +100,9 @@ impl<'a> PutSource<'a> {
 
 /// The result of one pattern in one directory.
 struct PatternResult {
-    /// Also true if all matches were skipped, so that there is no output.
+    /// Also true if all matches were skipped, so that there is no artifact.
     has_match: bool,
-    output: Option<OutputValue>,
+    artifact: Option<Artifact>,
 }
 
 /// Stages the outputs of one step in the store.
@@ -146,34 +146,30 @@ impl<'a> OutputWriter<'a> {
     }
 
     /// Stores the matches of each pattern: one file as itself, anything else as a tree.
-    pub fn put(
-        &mut self,
-        catalog: &Catalog,
-        step: &PutSource<'_>,
-    ) -> Result<Vec<OutputValue>, Error> {
+    pub fn put(&mut self, catalog: &Catalog, step: &PutSource<'_>) -> Result<Vec<Artifact>, Error> {
         let keep = if catalog.is_hash_only {
             Keep::HashOnly
         } else {
             Keep::Content
         };
-        let mut outputs = SortedMap::new();
+        let mut artifacts = Vec::new();
         for text in &catalog.put {
             let pattern = parse_pattern(text)?;
             let mut has_match = false;
-            // The step's own directory comes last, so that its output wins if the keys are equal.
+            // The step's own directory comes last, so that its artifact wins if the keys are equal.
             for directory in step.preserved.into_iter().chain([step.directory]) {
                 let put = self.put_pattern(&pattern, directory, step, keep)?;
                 has_match |= put.has_match;
-                if let Some(output) = put.output {
-                    outputs.insert(output.key.clone(), output);
-                }
+                artifacts.extend(put.artifact);
             }
 
             if !has_match && step.has_succeeded && !catalog.is_optional {
                 return Err(run_as::impersonate(|| no_match_error(text, step.directory)));
             }
         }
-        Ok(outputs.into_values().collect())
+        let by_key =
+            SortedMap::from_iter(artifacts.iter().map(|artifact| (artifact.key(), artifact)));
+        Ok(by_key.into_values().cloned().collect())
     }
 
     /// Stores the matches in `directory`, which is either `step.directory` or `step.preserved`.
@@ -205,12 +201,15 @@ impl<'a> OutputWriter<'a> {
         let mut wanted = matches
             .filter(|found| !found.as_ref().is_ok_and(is_skipped))
             .peekable();
-        let output = if is_preserved && wanted.peek().is_none() {
+        let artifact = if is_preserved && wanted.peek().is_none() {
             None
         } else {
             self.put_matches(pattern, wanted, &PutSource { directory, ..*step }, keep)?
         };
-        Ok(PatternResult { has_match, output })
+        Ok(PatternResult {
+            has_match,
+            artifact,
+        })
     }
 
     fn put_matches(
@@ -219,7 +218,7 @@ impl<'a> OutputWriter<'a> {
         mut matches: impl Iterator<Item = Result<Match, Error>>,
         step: &PutSource<'_>,
         keep: Keep,
-    ) -> Result<Option<OutputValue>, Error> {
+    ) -> Result<Option<Artifact>, Error> {
         // Two matches are enough to tell a single file from a tree.
         let head: Vec<Match> = matches.by_ref().take(2).collect::<Result<_, _>>()?;
         if let [Match { path, found }] = &head[..]
@@ -236,7 +235,7 @@ impl<'a> OutputWriter<'a> {
                 is_executable: content.is_executable,
                 is_stored: keep == Keep::Content,
             };
-            return Ok(Some(artifact.to_output()));
+            return Ok(Some(Artifact::File(artifact)));
         }
 
         let base = Path::new(pattern.base());
@@ -257,9 +256,10 @@ impl<'a> OutputWriter<'a> {
         let artifact = ArtifactTree {
             base,
             tree: reference,
+            paths: tree.paths_hash(),
             is_stored: keep == Keep::Content,
         };
-        Ok(Some(artifact.to_output(tree.paths_hash())))
+        Ok(Some(Artifact::Tree(artifact)))
     }
 
     /// Stores a file as a blob of its own.

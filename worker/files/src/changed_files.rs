@@ -14,29 +14,27 @@ use dagmar_storage::trace::{BYTECODE_DIR, FileState, TracedPath, Write, written_
 use dagmar_storage::tree::Tree;
 use dagmar_storage::{hash, is_unmodified_input, package_files, regular_file};
 use dagmar_types::artifact::is_artifact_path;
-use dagmar_types::changed_files::{ChangedFiles, step_in};
+use dagmar_types::changed_files::ChangedFiles;
 use dagmar_types::data::{FileContent, display_path};
 use dagmar_types::error::sanitize;
 use dagmar_types::graph::Task;
 use dagmar_types::lease::{Outcome, StartTrial};
 use dagmar_types::step_path::format_step_path;
-use dagmar_types::value::Value;
 
 use super::workspaces::can_be_recorded;
 
-/// How many outputs name the changed files of a step. The first number that fits is used.
-const OUTPUT_COUNTS: [usize; 3] = [64, 8, 1];
+/// How many ranges cover the changed files of a step. The first number that fits is used.
+const RANGE_COUNTS: [usize; 3] = [64, 8, 1];
 
 /// A file of the project that a step does not get.
 pub struct OutdatedFile<'s> {
     path: &'s Path,
-    /// The value of the output that names it.
-    output: Value,
+    changed_by: Arc<str>,
 }
 
 /// The files of the project that a step has changed.
 pub struct Changes {
-    step: String,
+    step: Arc<str>,
     snapshot: Arc<Tree>,
     /// The sorted positions of the files in the snapshot.
     positions: Vec<usize>,
@@ -77,33 +75,29 @@ impl Changes {
             }
         }
         Changes {
-            step: format_step_path(&start.name.path),
+            step: format_step_path(&start.name.path).into(),
             snapshot,
             positions,
         }
     }
 
-    /// Adds the files to the outputs of the step, in place of those that a cached result names.
+    /// Adds the files to the outcome of the step, in place of those that a cached result names.
     pub fn report(&self, outcome: &mut Outcome, task: &Task) {
         let entries = self.snapshot.entries();
-        outcome
-            .outputs
-            .retain(|output| ChangedFiles::from_key(&output.key).is_none());
-        let other_outputs = outcome.outputs.len();
-        for count in OUTPUT_COUNTS {
-            for (first, last) in ranges(&self.positions, count) {
-                let files = ChangedFiles {
-                    first: &entries[first].path,
-                    last: &entries[last].path,
-                };
-                outcome.outputs.push(files.to_output(&self.step));
-            }
+        let path = |position: usize| entries[position].path.to_string_lossy().into();
+        for count in RANGE_COUNTS {
+            let ranges = ranges(&self.positions, count).into_iter();
+            let files = ranges.map(|(first, last)| ChangedFiles {
+                first: path(first),
+                last: path(last),
+                step: self.step.clone(),
+            });
+            outcome.metadata.changed_files = files.collect();
             if can_be_recorded(outcome, task) {
-                break;
+                return;
             }
-            outcome.outputs.truncate(other_outputs);
         }
-        outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
+        outcome.metadata.changed_files.clear();
     }
 }
 
@@ -121,7 +115,7 @@ fn has_changed(path: &Path, original: &FileContent) -> bool {
     !found.is_ok_and(|found| found == original.hash)
 }
 
-/// Python checks its own bytecode, and the name of an output is printable text.
+/// Python checks its own bytecode, and a reported path is printable text.
 fn is_reported(path: &Path) -> bool {
     path.to_str().is_some_and(is_artifact_path) && !path.iter().any(|name| name == BYTECODE_DIR)
 }
@@ -151,25 +145,23 @@ fn ranges(positions: &[usize], count: usize) -> Vec<(usize, usize)> {
 pub fn outdated<'s>(snapshot: &'s Tree, start: &StartTrial) -> Vec<OutdatedFile<'s>> {
     let entries = snapshot.entries();
     let mut ranges = Vec::new();
-    start.scope.for_each_changed_file(&mut |key, value| {
-        if let Some(ChangedFiles { first, last }) = ChangedFiles::from_key(key) {
-            let from = entries.partition_point(|entry| *entry.path < *first);
-            let to = entries.partition_point(|entry| *entry.path <= *last);
-            ranges.push((from..to, value.clone()));
-        }
-    });
+    for ChangedFiles { first, last, step } in start.scope.changed_files() {
+        let from = entries.partition_point(|entry| *entry.path < *Path::new(&*first));
+        let to = entries.partition_point(|entry| *entry.path <= *Path::new(&*last));
+        ranges.push((from..to, step));
+    }
     ranges.sort_by_key(|(range, _)| range.start);
 
     // The environment of a step is that of the submitted project, wherever it runs.
     let packages = package_files::named_by(&start.task);
     let mut files = Vec::new();
     let mut next = 0;
-    for (range, output) in ranges {
+    for (range, step) in ranges {
         for entry in entries.iter().take(range.end).skip(range.start.max(next)) {
             let path: &Path = &entry.path;
             if entry.content().is_some() && packages.as_deref() != Some(path) {
-                let output = output.clone();
-                files.push(OutdatedFile { path, output });
+                let changed_by = step.clone();
+                files.push(OutdatedFile { path, changed_by });
             }
         }
         next = next.max(range.end);
@@ -206,7 +198,7 @@ pub fn explain_failure(outcome: &mut Outcome, files: &[OutdatedFile<'_>], root: 
         "this step did not get {}, because `{}` has changed its own copy of that file; to pass it \
          on, return it as a file, or list it under `catalog.put` there and `catalog.get` here",
         display_path(file.path),
-        sanitize(&step_in(&file.output))
+        sanitize(&file.changed_by)
     );
     // The last line is shown as the cause of the failure.
     let text = match named {

@@ -8,11 +8,9 @@ use std::path::Path;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree;
 use dagmar_types::artifact::Artifact;
-use dagmar_types::data::DataRef;
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::lease::Outcome;
-use dagmar_types::output::OutputKind;
 
 use super::RemoteStore;
 use super::catalog_put::OutputWriter;
@@ -22,11 +20,8 @@ impl Workspaces {
     /// Registers the files of a failed trial with the coordinator under its run, because a run log
     /// names only those of the last attempt.
     pub fn register_failed_files(&self, outcome: &Outcome) -> Result<(), Error> {
-        let artifacts = outcome
-            .outputs
-            .iter()
-            .filter_map(|output| Artifact::from_output(&output.key, &output.value));
-        let artifacts: Vec<_> = artifacts.filter(Artifact::is_stored).collect();
+        let mut artifacts = outcome.artifacts.clone();
+        artifacts.retain(Artifact::is_stored);
         let Some(remote) = &self.remote else {
             return Ok(());
         };
@@ -34,13 +29,7 @@ impl Workspaces {
         let trace = outcome.metadata.trace;
         let trace = trace.map(|blob| Trace::load(self, blob)).transpose()?;
         let mut trees = Vec::from_iter(trace.and_then(|trace| trace.written_files));
-        for output in &outcome.outputs {
-            if OutputKind::Scratch.matches(&output.key)
-                && let Some(DataRef::Dir { tree, .. }) = DataRef::from_value(&output.value)
-            {
-                trees.push(tree.root);
-            }
-        }
+        trees.extend(outcome.metadata.kept_scratch_files().map(|tree| tree.root));
         if !artifacts.is_empty() {
             // The coordinator registers only trees, so single files need a tree that lists them.
             let combined = self.upload_combined_listing(&**remote, outcome.fence, &artifacts)?;

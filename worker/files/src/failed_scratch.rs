@@ -124,10 +124,7 @@ impl Workspaces {
 
         let dropped = dropped.text(masks);
         let mut extended = outcome.clone();
-        extended
-            .outputs
-            .extend(ScratchFiles { kept, dropped }.to_outputs());
-        extended.outputs.sort_by(|a, b| a.key.cmp(&b.key));
+        extended.metadata.scratch_files = Some(Box::new(ScratchFiles { kept, dropped }));
         if extended.bytes() <= OUTCOME_BYTES_MAX {
             *outcome = extended;
         }
@@ -299,10 +296,7 @@ mod tests {
 
         let mut outcome = outcome(Fence(1), TrialStatus::Failed(reason));
         workspaces.keep_scratch_files(&mut outcome, None, &AtomicBool::new(true));
-        let outputs = outcome.outputs.into_iter();
-        ScratchFiles::from_outputs(&Vec::from_iter(
-            outputs.map(|output| (output.key, output.value)),
-        ))
+        *outcome.metadata.scratch_files.clone().unwrap_or_default()
     }
 
     #[test]

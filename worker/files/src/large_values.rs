@@ -32,7 +32,7 @@ pub fn offload(
         // A value that was within the limit when the step returned it may have grown, as references
         // replaced its paths. No later step could read it.
         if bytes > VALUES_BYTES_MAX {
-            return Err(too_large(&output.key));
+            return Err(too_large(&output.name));
         }
         let digest = Digest::of(output.value.raw_json().as_bytes());
         let reference = reference(digest, bytes);
@@ -77,7 +77,7 @@ mod tests {
         let store = BlobStore::open(directory.path()).unwrap();
         let value = Value::from_raw_json("1".repeat(VALUES_BYTES_MAX + 1));
         let output = OutputValue {
-            key: "a".into(),
+            name: "a".into(),
             value,
             source: OutputSource::File,
         };

@@ -16,11 +16,11 @@ use dagmar_environment::task::location::task_directory;
 use dagmar_environment::task::parameters;
 use dagmar_environment::task::start_failure::spawn_failure_outcome;
 use dagmar_inputs::{Comparison, FileView, LiveFiles, without_ignored};
+use dagmar_storage::replay::artifact_fingerprint;
 use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
 use dagmar_storage::trace::{FileHashes, FileState, Input, Observation, Trace, TracedPath, Write};
 use dagmar_storage::tree::{self, Existing, Tree, Unpacker};
 use dagmar_supervisor::sync::lock;
-use dagmar_types::artifact::Artifact;
 use dagmar_types::cache_status::{CacheStatus, ReplayStatus};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::data::display_path;
@@ -30,7 +30,6 @@ use dagmar_types::graph::{Function, Replay, ReplayMode, Task, TaskCommand};
 use dagmar_types::ids::Digest;
 use dagmar_types::inputs::{ChangeKind, InputChange, StepInput};
 use dagmar_types::lease::{Outcome, StartTrial, TrialStatus};
-use dagmar_types::output::OutputKind;
 use dagmar_types::project_environment::ORIGINALS_DIR;
 use dagmar_types::step_path::format_step_reference;
 use dagmar_types::value::Value;
@@ -134,6 +133,7 @@ impl Workspaces {
             return Ok(Some(Outcome {
                 status: TrialStatus::Failed(reason),
                 outputs: step.outputs.clone(),
+                artifacts: step.artifacts.clone(),
                 metadata: step.metadata.clone(),
                 ..not_run(start, &format!("not run; this step failed in {run}"))
             }));
@@ -298,11 +298,7 @@ impl Workspaces {
         start: &StartTrial,
         step: &RecordedStep,
     ) -> Result<Vec<String>, Error> {
-        let artifacts = step
-            .outputs
-            .iter()
-            .filter_map(|output| Artifact::from_output(&output.key, &output.value));
-        let entries = tree::overlay(self, &artifacts.collect::<Vec<_>>(), Path::new(""))?;
+        let entries = tree::overlay(self, &step.artifacts, Path::new(""))?;
         // Keeps the entries counted against the memory budget after the tree is taken apart.
         let _charge = entries.charge();
         let (stored, lost): (Vec<_>, Vec<_>) = entries
@@ -343,6 +339,7 @@ fn replayed_success(
     Outcome {
         status: TrialStatus::Succeeded,
         outputs: step.outputs.clone(),
+        artifacts: step.artifacts.clone(),
         metadata,
         ..not_run(start, "")
     }
@@ -423,52 +420,62 @@ impl<'a> ValueComparison<'a> {
         });
 
         let mut changes = Vec::new();
-        for (key, value) in &given {
-            if let Some(artifact) = Artifact::from_output(key, value) {
-                if !self.is_same_artifact(key, value) {
-                    let name = artifact_name(&artifact).to_string();
-                    changes.push(InputChange::modified(StepInput::Artifact(name)));
-                }
-            } else if OutputKind::Parameter.matches(key) && !self.is_same_parameter(key, value) {
-                changes.push(InputChange::modified(StepInput::Parameter(key.to_string())));
+        for (name, value) in &given {
+            if !self.is_same_parameter(name, value) {
+                changes.push(InputChange::modified(StepInput::Parameter(
+                    name.to_string(),
+                )));
             }
         }
+        changes.extend(self.changed_artifacts());
         changes
     }
 
     /// The values that the step had only in the original.
     fn removed(&self) -> Vec<InputChange> {
-        let mut keys: SortedSet<&Arc<str>> = self.step.inputs.keys().collect();
+        // Placeholders are recorded for a step with `with`, but are not in its scope.
         if self.start.task.arguments.is_some() {
-            // Placeholders are recorded for a step with `with`, but are not in its scope.
-            keys.retain(|key| OutputKind::File.matches(key));
-        } else {
-            keys.extend(self.results.parameters.keys());
+            return Vec::new();
         }
-        keys.retain(|key| self.start.scope.get(key).is_none());
-
+        let recorded = self
+            .step
+            .inputs
+            .keys()
+            .chain(self.results.parameters.keys());
         let mut changes = Vec::new();
-        for key in keys {
-            if let Some(name) = OutputKind::File.name_in(key) {
-                // The key of a tree is `DIRECTORY//HASH`.
-                let name = name
-                    .split_once("//")
-                    .map_or(name, |(directory, _)| directory);
-                changes.push(InputChange::modified(StepInput::Artifact(name.to_owned())));
-            } else if self.is_used(key) {
-                let parameter = StepInput::Parameter(key.to_string());
+        for name in SortedSet::from_iter(recorded) {
+            if self.start.scope.get(name).is_none() && self.is_used(name) {
+                let parameter = StepInput::Parameter(name.to_string());
                 changes.push(InputChange::new(parameter, ChangeKind::Removed));
             }
         }
         changes
     }
 
-    /// An artifact that the step's record omits matters only if the step may have asked for it.
-    fn is_same_artifact(&self, key: &str, value: &Value) -> bool {
-        match self.step.inputs.get(key) {
-            Some(recorded) => *recorded == fingerprint(key, value),
-            None => !self.fetches_artifacts || self.occurs_in_original(key, value),
+    fn changed_artifacts(&self) -> Vec<InputChange> {
+        let current = self.start.scope.artifacts();
+        let recorded = self.step.input_artifacts.iter();
+        let mut recorded =
+            SortedMap::from_iter(recorded.map(|artifact| (artifact.key(), artifact)));
+
+        let mut names = SortedSet::new();
+        for artifact in &current {
+            let is_same = match recorded.remove(&artifact.key()) {
+                Some(original) => original.hash() == artifact.hash(),
+                // One that the record omits matters only if the step may have asked for it.
+                None if !self.fetches_artifacts => true,
+                None => self
+                    .results
+                    .known_values
+                    .contains(&artifact_fingerprint(artifact)),
+            };
+            if !is_same {
+                names.insert(artifact_name(artifact));
+            }
         }
+        names.extend(recorded.into_values().map(artifact_name));
+        let inputs = names.into_iter().map(StepInput::Artifact);
+        inputs.map(InputChange::modified).collect()
     }
 
     fn is_same_parameter(&self, key: &Arc<str>, value: &Value) -> bool {

@@ -22,7 +22,7 @@ use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::json_scan::{Replacer, listed_strings};
 use dagmar_types::limits::VALUES_BYTES_MAX;
 use dagmar_types::markers::{Marker, has_markers, replace_markers};
-use dagmar_types::output::{OutputKind, OutputValue};
+use dagmar_types::output::OutputValue;
 use dagmar_types::parameter_kind::ParameterKind;
 use dagmar_types::value::Value;
 use serde::Deserialize;
@@ -46,7 +46,7 @@ pub fn returns_data(task: &Task) -> bool {
 
 /// Whether an output may name something for the store.
 pub fn names_data(output: &OutputValue, kinds: &ParameterKinds) -> bool {
-    has_markers(&output.value) || kinds.kind(&output.key).is_data()
+    has_markers(&output.value) || kinds.kind(&output.name).is_data()
 }
 
 /// Turns the path of an input back into its reference, in outputs without a declared type. The path
@@ -72,11 +72,8 @@ pub fn restore_references(
         .iter()
         .filter_map(|input| Some((input.path.to_str()?, &input.reference)))
         .collect();
-    for OutputValue { key, value, .. } in outputs {
-        let name = OutputKind::Parameter.name_in(key);
-        if name.is_some_and(|name| declared_kind(task, kinds, name) == ParameterKind::Any)
-            && is_text_or_list(value)
-        {
+    for OutputValue { name, value, .. } in outputs {
+        if declared_kind(task, kinds, name) == ParameterKind::Any && is_text_or_list(value) {
             let mut replacer = Replacer::new(value);
             for (range, path) in listed_strings(value.raw_json()) {
                 if let Some(reference) = by_path.get(path.as_str()) {
@@ -92,9 +89,8 @@ pub fn restore_references(
 /// because the step itself has copied those.
 pub fn paths_in(task: &Task, kinds: &ParameterKinds, outputs: &[OutputValue]) -> Vec<String> {
     let mut paths = Vec::new();
-    for OutputValue { key, value, .. } in outputs {
-        let name = OutputKind::Parameter.name_in(key);
-        let is_data = name.is_some_and(|name| declared_kind(task, kinds, name).is_data());
+    for OutputValue { name, value, .. } in outputs {
+        let is_data = declared_kind(task, kinds, name).is_data();
         if is_data && is_text_or_list(value) && !has_markers(value) {
             for (_, path) in listed_strings(value.raw_json()) {
                 paths.push(path);
@@ -150,10 +146,7 @@ impl ReturnedDataWriter<'_> {
         writer: &mut OutputWriter<'_>,
         outputs: &mut [OutputValue],
     ) -> Result<(), Error> {
-        for OutputValue { key, value, .. } in outputs {
-            let Some(name) = OutputKind::Parameter.name_in(key) else {
-                continue;
-            };
+        for OutputValue { name, value, .. } in outputs {
             if has_markers(value) {
                 *value = self.store_markers(writer, name, value)?;
                 continue;

@@ -12,13 +12,16 @@ use dagmar_environment::task::location::task_directory;
 use dagmar_fixtures::trials;
 use dagmar_storage::BlobStore;
 use dagmar_storage::tree::{Entry, Tree};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::artifact::ArtifactFile;
+use dagmar_types::changed_files::ChangedFiles;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::Code;
 use dagmar_types::graph::Catalog;
 use dagmar_types::lease::{ExitReason, TrialStatus};
-use dagmar_types::output::{OutputKind, OutputValue};
+use dagmar_types::output::OutputValue;
+use dagmar_types::scope::FileEntry;
 use dagmar_types::scope::{Scope, ValueView};
 use dagmar_types::time::{Span, WallTime};
 use tempfile::TempDir;
@@ -185,6 +188,7 @@ pub(crate) fn outcome(fence: Fence, status: TrialStatus) -> Outcome {
         started_at: WallTime(1),
         duration: Span(1),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),
@@ -192,7 +196,7 @@ pub(crate) fn outcome(fence: Fence, status: TrialStatus) -> Outcome {
     }
 }
 
-fn start(fence: u64, get: &[&str], put: &[&str], upstream: &[OutputValue]) -> StartTrial {
+fn start(fence: u64, get: &[&str], put: &[&str], upstream: &[Artifact]) -> StartTrial {
     let mut start = trials::start(fence, "true");
     let texts = |all: &[&str]| all.iter().map(|text| (*text).to_owned()).collect();
     let catalog = Catalog {
@@ -204,9 +208,11 @@ fn start(fence: u64, get: &[&str], put: &[&str], upstream: &[OutputValue]) -> St
         catalog,
         ..(*start.task).clone()
     });
-    let overlay = upstream.iter().fold(ValueView::default(), |view, output| {
-        view.with(&output.key, 0, output.value.clone())
-    });
+    let overlay = upstream
+        .iter()
+        .fold(ValueView::default(), |view, artifact| {
+            view.with_entry(FileEntry::artifact(artifact.clone()).into(), 0)
+        });
     start.scope = Scope {
         overlay,
         base: None,
@@ -346,22 +352,15 @@ fn artifacts_pass_between_workers() {
     let program = fs::Permissions::from_mode(0o755);
     fs::set_permissions(root.join("tool"), program).unwrap();
     let put = first_worker.publish(&first, Some(workspace), TrialStatus::Succeeded);
-    let keys: Vec<_> = put
-        .outputs
-        .iter()
-        .map(|output| output.key.clone())
-        .collect();
-    let file = |path| OutputKind::File.key(path);
-    assert_eq!(keys, [file("out/a.csv"), file("tool")]);
-    assert_eq!(
-        put.metadata.unstored_files.as_deref(),
-        Some("out/a.log (10 bytes)")
-    );
+    let paths = Vec::from_iter(put.artifacts.iter().map(Artifact::path));
+    assert_eq!(paths, ["out/a.csv", "tool"]);
+    let unstored = put.metadata.unstored_files.as_ref().unwrap();
+    assert_eq!(unstored.to_string(), "out/a.log (10 bytes)");
 
     first_worker.wait_for_workspaces(0);
     let mut second_worker = Fixture::isolated(&remote);
     let workspace = second_worker
-        .prepare(start(2, &["out", "t*"], &[], &put.outputs))
+        .prepare(start(2, &["out", "t*"], &[], &put.artifacts))
         .unwrap()
         .unwrap();
     assert_eq!(fs::read(workspace.path().join("out/a.csv")).unwrap(), TEXT);
@@ -388,13 +387,17 @@ fn unstored_files_are_listed_and_inputs_are_not() {
     let mut unstored = |fence, write: &dyn Fn(&Path)| {
         let start = StartTrial {
             code_snapshot: code,
-            ..start(fence, &["got"], &[], &[input.to_output()])
+            ..start(fence, &["got"], &[], &[Artifact::File(input.clone())])
         };
         let workspace = fixture.prepare(start.clone()).unwrap().unwrap();
         write(workspace.path());
         let ended = fixture.publish(&start, Some(workspace), TrialStatus::Succeeded);
         fixture.wait_for_workspaces(0);
-        ended.metadata.unstored_files.clone()
+        ended
+            .metadata
+            .unstored_files
+            .as_ref()
+            .map(ToString::to_string)
     };
 
     assert!(unstored(1, &|_| ()).is_none());
@@ -418,12 +421,16 @@ fn a_later_step_does_not_get_a_project_file_that_was_changed() {
     let remote = MemoryStore::default();
     let code_snapshot = Some(project(&remote));
     // Returns whether a step on a new worker has found the file, and its outcome.
-    let run = |inputs: &[OutputValue], content: Option<&[u8]>, status| {
+    let run = |changed: &[ChangedFiles], content: Option<&[u8]>, status| {
         let mut worker = Fixture::isolated(&remote);
-        let start = StartTrial {
+        let mut start = StartTrial {
             code_snapshot,
-            ..start(1, &[], &[], inputs)
+            ..start(1, &[], &[], &[])
         };
+        for files in changed {
+            let entry = FileEntry::Changed(files.clone()).into();
+            start.scope.overlay = start.scope.overlay.with_entry(entry, 0);
+        }
         worker.stages.workspaces.attempts.register(&start);
         let workspace = worker.prepare(start.clone()).unwrap().unwrap();
         let file = workspace.path().join("a/b.csv");
@@ -435,11 +442,11 @@ fn a_later_step_does_not_get_a_project_file_that_was_changed() {
     };
 
     let (_, same) = run(&[], Some(TEXT), TrialStatus::Succeeded);
-    assert!(same.outputs.is_empty());
+    assert!(same.metadata.changed_files.is_empty());
 
     let (_, changed) = run(&[], Some(b"1234"), TrialStatus::Succeeded);
     let failed = TrialStatus::Failed(ExitReason::InvalidOutput);
-    let (has_file, later) = run(&changed.outputs, None, failed);
+    let (has_file, later) = run(&changed.metadata.changed_files, None, failed);
     assert!(!has_file);
     assert!(later.last_lines.contains("did not get a/b.csv"));
 }
@@ -454,7 +461,7 @@ fn a_missing_artifact_is_reported_with_the_available_ones() {
     let writer = start(2, &[], &["b.csv"], &[]);
     let put = fixture.publish(&writer, None, TrialStatus::Succeeded);
     let error = fixture
-        .prepare(start(3, &["a.csv"], &[], &put.outputs))
+        .prepare(start(3, &["a.csv"], &[], &put.artifacts))
         .unwrap_err();
     assert_eq!(error.message, "artifact `a.csv` not found");
     assert_eq!(error.details, ["artifacts of earlier steps: b.csv"]);
@@ -462,7 +469,7 @@ fn a_missing_artifact_is_reported_with_the_available_ones() {
     // In place the file comes back as it was put, whatever happened to it since.
     fs::write(fixture.directory.path().join("b.csv"), "newer").unwrap();
     fixture
-        .prepare(start(4, &["*.csv"], &[], &put.outputs))
+        .prepare(start(4, &["*.csv"], &[], &put.artifacts))
         .unwrap();
     assert_eq!(
         fs::read(fixture.directory.path().join("b.csv")).unwrap(),
@@ -486,7 +493,7 @@ fn a_step_that_did_not_write_its_files_fails() {
     // A step that failed publishes what it wrote, and a missing file is no second error.
     let failed = TrialStatus::Failed(ExitReason::Code(3));
     let ended = fixture.publish(&writer, None, failed);
-    assert_eq!((ended.status, ended.outputs.len()), (failed, 1));
+    assert_eq!((ended.status, ended.artifacts.len()), (failed, 1));
 
     let optional = Catalog {
         is_optional: true,
@@ -498,7 +505,7 @@ fn a_step_that_did_not_write_its_files_fails() {
     });
     let ended = fixture.publish(&StartTrial { task, ..writer }, None, TrialStatus::Succeeded);
     assert_eq!(
-        (ended.status, ended.outputs.len()),
+        (ended.status, ended.artifacts.len()),
         (TrialStatus::Succeeded, 1)
     );
 }
@@ -528,7 +535,7 @@ fn symlinks_cannot_escape_the_step_directory() {
         is_stored: true,
     };
     let error = fixture
-        .prepare(start(2, &["link"], &[], &[file.to_output()]))
+        .prepare(start(2, &["link"], &[], &[Artifact::File(file)]))
         .unwrap_err();
     assert!(error.message.contains("is outside"), "{error}");
     assert_eq!(fs::read(outside.path().join("secret")).unwrap(), b"x");
@@ -589,11 +596,9 @@ fn a_directory_is_stored_without_unchanged_project_files() {
         let workspace = fixture.prepare(start.clone()).unwrap().unwrap();
         write(&workspace.path().join("a"));
         let outcome = fixture.publish(&start, Some(workspace), TrialStatus::Succeeded);
-        let files = outcome
-            .outputs
-            .iter()
-            .filter_map(|output| ArtifactFile::from_output(&output.key, &output.value));
-        files.map(|file| file.path.to_string()).collect::<Vec<_>>()
+        let files = outcome.artifacts.iter();
+        let files = files.filter(|artifact| matches!(artifact, Artifact::File(_)));
+        files.map(|file| file.path().to_owned()).collect::<Vec<_>>()
     };
 
     let new = |dir: &Path| fs::write(dir.join("new"), "").unwrap();
@@ -633,7 +638,7 @@ fn a_file_and_directory_conflict_is_not_a_transient_error() {
     let code = Some(project(&remote));
     let mut fixture = Fixture::isolated(&remote);
     for (fence, path) in (1..).zip(["a", "a/b.csv/c"]) {
-        let start = start(fence, &[path], &[], &[file(path).to_output()]);
+        let start = start(fence, &[path], &[], &[Artifact::File(file(path))]);
         let workspace = fixture
             .prepare(StartTrial {
                 code_snapshot: code,
@@ -650,7 +655,7 @@ fn a_file_and_directory_conflict_is_not_a_transient_error() {
     fs::create_dir(root.join("a")).unwrap();
     fs::write(root.join("f"), "").unwrap();
     for (fence, path) in (1..).zip(["a", "f/x"]) {
-        let error = fixture.prepare(start(fence, &[path], &[], &[file(path).to_output()]));
+        let error = fixture.prepare(start(fence, &[path], &[], &[Artifact::File(file(path))]));
         let error = error.unwrap_err();
         assert_eq!(error.code, Code::BadProject, "{error}");
     }

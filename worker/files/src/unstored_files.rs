@@ -10,7 +10,7 @@ use std::{fs, thread};
 
 use dagmar_storage::is_unmodified_input;
 use dagmar_types::artifact::PathPattern;
-use dagmar_types::formatting::{format_bytes, format_first_names};
+use dagmar_types::unstored_files::{UnstoredFile, UnstoredFiles};
 
 /// This directory is ignored, as are hidden files.
 const PYCACHE_DIR: &str = "__pycache__";
@@ -28,9 +28,8 @@ pub struct Stored<'a> {
     pub(crate) returned: &'a HashSet<PathBuf>,
 }
 
-/// A note for the run log, largest file first: `model.bin (12.0 MB), plot.png (3.1 kB) and 2 more`.
 /// None if there are no such files.
-pub fn summary(directory: &Path, stored: Stored<'_>) -> Option<String> {
+pub fn summary(directory: &Path, stored: Stored<'_>) -> Option<UnstoredFiles> {
     let directory = directory.canonicalize().ok()?;
     if directory
         .ancestors()
@@ -43,14 +42,13 @@ pub fn summary(directory: &Path, stored: Stored<'_>) -> Option<String> {
         return None;
     }
     unstored.sort_unstable_by(|a, b| (Reverse(a.size), &a.path).cmp(&(Reverse(b.size), &b.path)));
-    let listed = unstored
-        .iter()
-        .take(LISTED_MAX)
-        .map(|UnstoredFile { size, path }| format!("{path} ({})", format_bytes(*size)));
-    Some(format_first_names(
-        &Vec::from_iter(listed),
-        unstored.len() as u64,
-    ))
+    let count = unstored.len() as u64;
+    unstored.truncate(LISTED_MAX);
+    unstored.shrink_to_fit();
+    Some(UnstoredFiles {
+        largest: unstored,
+        count,
+    })
 }
 
 /// Sizes and paths of unstored files. Uses two threads, because the next step is waiting.
@@ -84,11 +82,6 @@ fn search(directory: &Path, stored: Stored<'_>, helper: thread::Builder) -> Vec<
 
     first.unstored.append(&mut second.unstored);
     first.unstored
-}
-
-struct UnstoredFile {
-    size: u64,
-    path: String,
 }
 
 struct Search<'a> {

@@ -485,6 +485,7 @@ impl Workspaces {
                 Outcome {
                     status: TrialStatus::Failed(ExitReason::InvalidOutput),
                     outputs: Vec::new(),
+                    artifacts: Vec::new(),
                     metadata: metadata.into(),
                     last_lines: mask_text(ended.masks.as_deref(), &text).into(),
                     ..outcome
@@ -569,7 +570,7 @@ impl Workspaces {
             HashSet::new()
         };
         large_values::offload(&mut writer, &mut outcome.outputs, outcome.metadata.bytes(0))?;
-        outcome.outputs.extend(artifacts);
+        outcome.artifacts = artifacts;
 
         if !can_be_recorded(&outcome, &ended.task) {
             let message = "the step has too many outputs to record";
@@ -582,7 +583,7 @@ impl Workspaces {
             note_unstored_files(&mut outcome, ended, catalog, &returned);
         }
 
-        outcome.outputs.sort_by(|a, b| a.key.cmp(&b.key));
+        outcome.outputs.sort_by(|a, b| a.name.cmp(&b.name));
         // Commit only now: a blob that no outcome names would outlive its run.
         let blobs = writer.commit()?;
         if self.remote.is_some() && (!blobs.is_empty() || ended.task.is_traced()) {
@@ -845,10 +846,13 @@ fn note_unstored_files(
         returned,
     };
     let summary = run_as::impersonate(|| unstored_files::summary(&ended.directory, stored));
-    let Some(note) = summary else {
+    let Some(mut files) = summary else {
         return;
     };
-    outcome.metadata.unstored_files = Some(mask_text(ended.masks.as_deref(), &note).into());
+    for file in &mut files.largest {
+        file.path = mask_text(ended.masks.as_deref(), &file.path);
+    }
+    outcome.metadata.unstored_files = Some(Box::new(files));
     if !can_be_recorded(outcome, &ended.task) {
         outcome.metadata.unstored_files = None;
     }

@@ -743,12 +743,7 @@ fn enforce_size_limit(outcome: Outcome) -> Outcome {
     if outcome.bytes() <= OUTCOME_BYTES_MAX {
         return outcome;
     }
-    let bytes: usize = outcome
-        .outputs
-        .iter()
-        .map(|output| output.value.raw_json().len())
-        .sum();
-    let bytes = bytes + outcome.metadata.bytes(0);
+    let bytes = outcome.bytes();
     let reason = format!("the outputs of this step are {bytes} bytes, but the limit is 64 KiB");
     outcome.with_invalid_outputs(&reason)
 }

@@ -228,6 +228,7 @@ fn outcome(fence: u64, ending: TrialStatus) -> Outcome {
         started_at: WallTime(1),
         duration: Span(1),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),
@@ -634,7 +635,7 @@ fn an_oversized_outcome_becomes_a_failure() {
     let mut outcome = outcome(1, TrialStatus::Succeeded);
     let value = Value::text(&"x".repeat(70_000));
     outcome.outputs.push(OutputValue {
-        key: "big".into(),
+        name: "big".into(),
         value,
         source: OutputSource::File,
     });

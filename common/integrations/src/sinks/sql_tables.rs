@@ -9,12 +9,11 @@ use dagmar_run_log::metric_series::MetricSource;
 use dagmar_run_log::{AttemptRecord, NodeRecord, RunRecord, display};
 use dagmar_storage::portable_name::NameRules;
 use dagmar_storage::tree::StoreLister;
-use dagmar_types::artifact_listing::{ArtifactLister, artifacts_in, is_unavailable};
+use dagmar_types::artifact_listing::{ArtifactLister, is_unavailable};
 use dagmar_types::collections::SortedSet;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::artifact_name;
 use dagmar_types::ids::Digest;
-use dagmar_types::output::OutputKind;
 use dagmar_types::step_metrics;
 use dagmar_types::step_path::format_step_path;
 use dagmar_types::time::WallTime;
@@ -322,9 +321,6 @@ fn emit_parameter_rows(record: &RunRecord, emit: RowSink<'_>) -> Result<(), SqlE
     let end = &record.final_parameters;
     let new = end.iter().filter(|(name, _)| find(start, name).is_none());
     for (name, _) in start.iter().chain(new) {
-        if !OutputKind::Parameter.matches(name) {
-            continue;
-        }
         emit(vec![text(name), find(start, name), find(end, name)])?;
     }
     Ok(())
@@ -395,13 +391,13 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
             Err(error) => return Err(error),
         }
 
-        let artifacts = artifacts_in(&node.outputs);
+        let artifacts = &node.artifacts;
         let listed = lister.all_files(&artifacts, &mut |path, content| {
             emit_file(&path_as_text(path), content.hash, content.size)
         });
         match listed {
             Err(error) if is_unavailable(&error) => {
-                for artifact in &artifacts {
+                for artifact in artifacts {
                     let name = artifact_name(artifact);
                     emit_file(&name, artifact.hash(), artifact.size())?;
                 }

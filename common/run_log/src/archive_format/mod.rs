@@ -49,8 +49,8 @@ pub enum ArchiveDecodeError {
 }
 
 /// Raise it with that of any other file of an archive: it tells whether the whole is readable.
-pub const MANIFEST_VERSION: u16 = 6;
-pub const SEGMENT_VERSION: u16 = 6;
+pub const MANIFEST_VERSION: u16 = 7;
+pub const SEGMENT_VERSION: u16 = 7;
 
 pub fn seal_manifest(manifest: &ArchiveManifest) -> Vec<u8> {
     envelope::seal_encoded(EnvelopeKind::Manifest, MANIFEST_VERSION, manifest)

@@ -44,12 +44,12 @@ fn an_archive_matches_the_golden_files() {
     assert_eq!(
         read(
             &info,
-            &dagmar_support::golden::frozen("segment-v6.bin", &bytes)
+            &dagmar_support::golden::frozen("segment-v7.bin", &bytes)
         ),
         Ok(run_log)
     );
     let golden =
-        dagmar_support::golden::frozen("manifest-v6.bin", &seal_manifest(&fixture::manifest()));
+        dagmar_support::golden::frozen("manifest-v7.bin", &seal_manifest(&fixture::manifest()));
     assert_eq!(open_manifest(&golden), Ok(fixture::manifest()));
 }
 

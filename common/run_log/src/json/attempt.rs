@@ -4,7 +4,6 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::context::{CodeIdentity, ProjectEdit};
 use dagmar_types::graph::StepArgument;
 use dagmar_types::limits::REPEATED_VALUE_BYTES_MAX;
-use dagmar_types::output::OutputKind;
 use dagmar_types::time::WallTime;
 use serde::{Serialize, Serializer};
 
@@ -192,9 +191,7 @@ impl<'a> Parameters<'a> {
             values.insert(&**name, is_short.then_some(value));
         }
         for (name, value) in &attempt.parameters {
-            if !OutputKind::File.matches(name) {
-                values.insert(&**name, Some(value));
-            }
+            values.insert(&**name, Some(value));
         }
 
         let mut json = Parameters::default();

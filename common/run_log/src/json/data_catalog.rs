@@ -6,7 +6,7 @@
 use std::io;
 
 use dagmar_types::artifact::Artifact;
-use dagmar_types::artifact_listing::{self, ArtifactLister, FileVisitor, artifacts_in};
+use dagmar_types::artifact_listing::{self, ArtifactLister, FileVisitor};
 use dagmar_types::data::display_path;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::formatting::artifact_name;
@@ -50,10 +50,10 @@ pub(super) fn write(
 ) -> io::Result<()> {
     json.array_field("data_catalog")?;
     let inputs = match node.deciding_attempt() {
-        Some(attempt) => artifacts_in(&attempt.parameters),
+        Some(attempt) => attempt.artifacts.clone(),
         None => Vec::new(),
     };
-    let outputs = artifacts_in(&node.outputs);
+    let outputs = node.artifacts.clone();
     write_stage(json, "get", &inputs, &|visit| {
         lister.selected_files(&inputs, &steps.input_patterns(node), visit)
     })?;

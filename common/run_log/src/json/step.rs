@@ -9,7 +9,6 @@ use dagmar_types::cache_status::CacheStatus;
 use dagmar_types::context::CodeIdentity;
 use dagmar_types::graph::{Function, NodeKind};
 use dagmar_types::host_environment::HostEnvironment;
-use dagmar_types::output::OutputKind;
 use dagmar_types::race::Race;
 use dagmar_types::step_path::format_step_path;
 use dagmar_types::usage::GpuUsage;
@@ -85,7 +84,7 @@ impl<'a> StepHead<'a> {
 #[derive(Serialize)]
 pub(super) struct StepTail<'a> {
     #[serde(skip_serializing_if = "Option::is_none")]
-    left_behind: Option<&'a str>,
+    left_behind: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     cache: Option<serde_json::Value>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -166,7 +165,7 @@ impl<'a> StepTail<'a> {
     pub fn of(node: &'a NodeRecord) -> Self {
         let metadata = &node.metadata;
         StepTail {
-            left_behind: metadata.unstored_files.as_deref(),
+            left_behind: metadata.unstored_files.as_ref().map(ToString::to_string),
             cache: metadata.cache.as_deref().map(CacheStatus::to_json),
             races: metadata.races.iter().map(FileRace::of).collect(),
             trace: metadata.trace.map(|blob| blob.to_string()),
@@ -247,13 +246,10 @@ impl Added {
     }
 }
 
-/// The parameters among these values. Files are listed in the step's `data_catalog`.
 pub(super) fn parameters(values: &[(Arc<str>, Value)]) -> Values<'_> {
-    let parameters = values
-        .iter()
-        .filter(|(name, _)| OutputKind::Parameter.matches(name));
     Values(
-        parameters
+        values
+            .iter()
             .map(|(name, value)| (&**name, RawJson(value.raw_json())))
             .collect(),
     )

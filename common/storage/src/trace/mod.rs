@@ -16,6 +16,7 @@ mod tests;
 use std::path::Path;
 
 use bincode::{Decode, Encode};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::code_fingerprint::{EntryPoints, Fingerprint};
 use dagmar_types::collections::SortedSet;
 use dagmar_types::envelope::EnvelopeKind;
@@ -205,6 +206,7 @@ pub enum Doubt {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TracedResult {
     pub outputs: Vec<OutputValue>,
+    pub artifacts: Vec<Artifact>,
     /// Without the trace and the cache status.
     pub metadata: StepMetadata,
     /// The names in the step's `returns`. Another step that calls the same function can reuse this
@@ -216,7 +218,7 @@ pub struct TracedResult {
 
 impl MeteredRecord for Trace {
     const KIND: EnvelopeKind = EnvelopeKind::Trace;
-    const VERSION: u16 = 7;
+    const VERSION: u16 = 8;
     const FILE_BYTES_MAX: u64 = 512 << 20;
     const FIELD_BYTES: usize = 40;
 

@@ -100,6 +100,7 @@ impl Fixture {
         Artifact::Tree(ArtifactTree {
             base: base.into(),
             tree,
+            paths: tree.hash,
             is_stored: true,
         })
     }
@@ -431,6 +432,7 @@ fn a_link_that_is_selected_without_its_target_becomes_a_file() {
     let artifacts = [Artifact::Tree(ArtifactTree {
         base: "model".into(),
         tree,
+        paths: tree.hash,
         is_stored: true,
     })];
     let get = |text| select(&fixture.store, &artifacts, &PathPattern::new(text).unwrap()).unwrap();

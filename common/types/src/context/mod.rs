@@ -20,6 +20,7 @@ use prost::Message as _;
 pub use self::code_identity::CodeIdentity;
 pub use self::generated::service_target::Address as ServiceAddress;
 pub use self::generated::*;
+use crate::artifact::Artifact;
 use crate::collections::SortedSet;
 use crate::error::{Code, Error};
 use crate::ids::{Digest, check_run_id};
@@ -103,6 +104,12 @@ impl RunContext {
         Namespace::from_field(&self.namespace).map_err(|_| InvalidContext::Malformed("namespace"))
     }
 
+    /// The artifacts with which the run starts.
+    pub fn initial_artifacts(&self) -> Vec<Artifact> {
+        let records = self.given_artifacts.iter();
+        records.flat_map(Artifact::try_from).collect()
+    }
+
     /// Whether the user has asked to run the tasks with this name, whatever the cache holds.
     pub fn forces(&self, step: &str) -> bool {
         self.forced_steps
@@ -122,6 +129,9 @@ impl RunContext {
         }
         if let Some(forced) = &self.forced_steps {
             require("forced_steps", forced.names.len() <= FORCED_STEPS_MAX)?;
+        }
+        for record in &self.given_artifacts {
+            require("given_artifacts", Artifact::try_from(record).is_ok())?;
         }
         self.validate_services()?;
         self.validate_history()?;

@@ -10,7 +10,6 @@
 use super::{Composite, EdgeKind, Function, Graph, NodeKind, Task, TaskCommand};
 use crate::collections::{SortedMap, SortedSet};
 use crate::ids::{NodeNo, SectionNo};
-use crate::output::OutputKind;
 
 /// The number of streams that one step can feed, directly and through other streams. It bounds the
 /// work that a coordinator does for each item.
@@ -171,14 +170,20 @@ impl Graph {
         }
     }
 
-    /// The first of `steps` that could read the value or the artifact with this key.
-    pub fn reader_of<'g>(&self, steps: &[NestedStep<'g>], key: &str) -> Option<&'g str> {
+    /// The first of `steps` that could read a parameter.
+    pub fn reader_of<'g>(&self, steps: &[NestedStep<'g>], name: &str) -> Option<&'g str> {
         let may_read = |step: &&NestedStep<'g>| match step.kind {
-            NodeKind::Task(task) if OutputKind::File.matches(key) => {
-                may_fetch_artifacts(self.task(task))
-            }
             NodeKind::Task(task) if receives_all_parameters(self.task(task)) => true,
-            kind => self.refers_to(kind, key) || self.condition_mentions(step, key),
+            kind => self.refers_to(kind, name) || self.condition_mentions(step, name),
+        };
+        steps.iter().find(may_read).map(|step| step.name)
+    }
+
+    /// The first of `steps` that could read an artifact.
+    pub fn reader_of_artifacts<'g>(&self, steps: &[NestedStep<'g>]) -> Option<&'g str> {
+        let may_read = |step: &&NestedStep<'g>| match step.kind {
+            NodeKind::Task(task) => may_fetch_artifacts(self.task(task)),
+            _ => false,
         };
         steps.iter().find(may_read).map(|step| step.name)
     }

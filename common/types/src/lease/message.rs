@@ -135,7 +135,7 @@ impl ToWorker {
 }
 
 /// The protocol version, which a worker sends in its hello.
-pub const PROTOCOL_VERSION: u32 = 6;
+pub const PROTOCOL_VERSION: u32 = 7;
 
 /// A worker's identity, its resources, and every fence for which it still awaits a response.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

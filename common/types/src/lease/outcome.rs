@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bincode::{Decode, Encode};
 
+use crate::artifact::Artifact;
 use crate::encoding::encode;
 use crate::ids::{Fence, ShortWorkerId};
 use crate::metadata::StepMetadata;
@@ -22,8 +23,10 @@ pub struct Outcome {
     /// The start by the worker's clock.
     pub started_at: WallTime,
     pub duration: Span,
-    /// Sorted by key, without duplicates. Only the outputs of a success become parameters.
+    /// Sorted by name, without duplicates. Only the outputs of a success become parameters.
     pub outputs: Vec<OutputValue>,
+    /// Sorted by key, without duplicates.
+    pub artifacts: Vec<Artifact>,
     pub metadata: StepMetadata,
     /// Where the worker keeps stdout and stderr; None if the trial wrote nothing.
     pub log: Option<LogRange>,
@@ -43,21 +46,24 @@ impl Outcome {
         let outputs = self
             .outputs
             .iter()
-            .map(|output| FIXED_OUTPUT + output.key.len() + output.value.raw_json().len());
+            .map(|output| FIXED_OUTPUT + output.name.len() + output.value.raw_json().len());
         let log = if self.log.is_some() { FIXED_LOG } else { 0 };
         let usage = if self.usage.is_some() { FIXED_USAGE } else { 0 };
         let metadata = self.metadata.bytes(FIXED_OUTPUT);
-        FIXED + log + usage + metadata + self.last_lines.len() + outputs.sum::<usize>()
+        let artifacts = self.artifacts.iter().map(Artifact::bytes);
+        let results: usize = outputs.chain(artifacts).sum();
+        FIXED + log + usage + metadata + self.last_lines.len() + results
     }
 
-    /// Discards the outputs and the metadata.
+    /// Discards the outputs, the artifacts and the metadata.
     pub fn clear_results(&mut self) {
         self.outputs = Vec::new();
+        self.artifacts = Vec::new();
         self.metadata = StepMetadata::default();
     }
 
     pub fn has_results(&self) -> bool {
-        !self.outputs.is_empty() || !self.metadata.is_empty()
+        !self.outputs.is_empty() || !self.artifacts.is_empty() || !self.metadata.is_empty()
     }
 
     /// Replaces the results by an error message. A success becomes a failure, since later steps
@@ -80,6 +86,7 @@ impl Outcome {
         const LOG_TAG: u64 = 3;
         const USAGE_TAG: u64 = 4;
         const METADATA_TAG: u64 = 5;
+        const ARTIFACT_TAG: u64 = 6;
 
         let Outcome {
             fence,
@@ -87,6 +94,7 @@ impl Outcome {
             started_at,
             duration,
             outputs,
+            artifacts,
             metadata,
             log,
             last_lines,
@@ -96,13 +104,22 @@ impl Outcome {
         let mut hasher = WordHasher(fence.hash());
         hasher.write_status(*status);
         hasher.write_words(&[started_at.0 as u64, duration.0]);
-        for OutputValue { key, value, source } in outputs {
+        for OutputValue {
+            name,
+            value,
+            source,
+        } in outputs
+        {
             hasher.write_word(match source {
                 OutputSource::File => FILE_OUTPUT_TAG,
                 OutputSource::Variable => VARIABLE_OUTPUT_TAG,
             });
-            hasher.write_text(key);
+            hasher.write_text(name);
             hasher.write_text(value.raw_json());
+        }
+        for artifact in artifacts {
+            hasher.write_word(ARTIFACT_TAG);
+            hasher.write_bytes(&encode(artifact));
         }
 
         if !metadata.is_empty() {
@@ -249,7 +266,7 @@ mod tests {
     #[test]
     fn every_field_of_an_outcome_affects_its_digest() {
         let output = |name: &str, value: &str, source| OutputValue {
-            key: name.into(),
+            name: name.into(),
             value: Value::infer(value),
             source,
         };
@@ -260,6 +277,7 @@ mod tests {
             started_at: WallTime(5),
             duration: Span(9),
             outputs: Vec::new(),
+            artifacts: Vec::new(),
             metadata: Default::default(),
             log: None,
             last_lines: "".into(),
@@ -296,6 +314,16 @@ mod tests {
             outcome.metadata.trace = Some(Digest([byte; 32]));
             outcome
         };
+        let stored = |byte| Outcome {
+            artifacts: vec![Artifact::File(crate::artifact::ArtifactFile {
+                path: "x".into(),
+                blob: Digest([byte; 32]),
+                size: 1,
+                is_executable: false,
+                is_stored: true,
+            })],
+            ..plain.clone()
+        };
         let idle = ResourceUsage::default();
         let all = [
             plain.clone(),
@@ -317,6 +345,8 @@ mod tests {
             },
             traced(1),
             traced(2),
+            stored(1),
+            stored(2),
             ended(TrialStatus::Cancelled),
             ended(TrialStatus::Failed(ExitReason::Code(1))),
             ended(TrialStatus::Failed(ExitReason::Code(2))),

@@ -412,9 +412,9 @@ fn result_digest(run: RunView<'_>) -> Digest {
     let mut digest = Digest::of(&[]);
     for entry in run.node_records() {
         if let RunLogEntry::Node(step) = entry
-            && !step.outputs.is_empty()
+            && !(step.outputs.is_empty() && step.artifacts.is_empty())
         {
-            digest = Digest::of_encoded(&(digest, step.path, step.outputs));
+            digest = Digest::of_encoded(&(digest, step.path, step.outputs, step.artifacts));
         }
     }
     digest
@@ -483,9 +483,11 @@ fn check_counts_as_build(
 fn has_deployed_parameters(pipeline: &DeployedPipeline, run: RunView<'_>) -> bool {
     pipeline.has_parameters_of(run.context(), &run.graph().settings, &|| {
         let mut parameters = Vec::new();
-        run.initial_scope().overlay.for_each(&mut |name, _, value| {
-            parameters.push((name.clone(), value.clone()));
-        });
+        run.initial_scope()
+            .overlay
+            .for_each_value(&mut |name, _, value| {
+                parameters.push((name.clone(), value.clone()));
+            });
         parameters
     })
 }

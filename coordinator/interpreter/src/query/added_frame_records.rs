@@ -35,7 +35,7 @@ impl GroupRow {
         if let Some(calls) = &self.calls {
             let call = calls.rows.get(&number)?;
             let mut arguments = Vec::new();
-            call.inputs.arguments.for_each(&mut |name, _, value| {
+            call.inputs.arguments.for_each_value(&mut |name, _, value| {
                 if **name != *OCCURRENCES_ARGUMENT {
                     arguments.push(NamedValue {
                         name: name.clone(),

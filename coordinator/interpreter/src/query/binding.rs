@@ -169,7 +169,7 @@ impl RunRow {
 
         let find = |name: &str| scope::find(self, row, name);
         let mut recorded = if task.arguments.is_some() {
-            view.artifacts()
+            view.files()
         } else {
             view.clone()
         };

@@ -27,7 +27,7 @@ impl RunRow {
         };
         if !flags.has(FrameFlags::FAILED) && !flags.has(FrameFlags::CANCELLED) {
             let mut values = Vec::new();
-            range.result.for_each(&mut |name, _, value| {
+            range.result.for_each_value(&mut |name, _, value| {
                 values.push(NamedValue {
                     name: name.clone(),
                     value: value.clone(),

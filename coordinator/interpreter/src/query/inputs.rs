@@ -6,12 +6,12 @@
 
 use std::sync::Arc;
 
-use dagmar_types::artifact::{self, Artifact, PathPattern};
+use dagmar_types::artifact::{Artifact, PathPattern};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::graph::Task;
 use dagmar_types::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
-use dagmar_types::output::OutputKind;
 use dagmar_types::scope::{Rank, ValueView};
+use dagmar_types::scope::{ScopeEntry, artifacts_in};
 use dagmar_types::value::Value;
 
 /// Deduplication state for the records of one frame.
@@ -33,8 +33,8 @@ impl InputTracker {
             .extend(outputs.map(|(name, rank)| (name.clone(), rank)));
     }
 
-    /// The parameters of an attempt with this view, and the artifacts that may match its patterns.
-    pub fn inputs(
+    /// The parameters of an attempt with this view.
+    pub fn parameters(
         &mut self,
         enclosing: &[ValueView],
         view: &ValueView,
@@ -53,18 +53,6 @@ impl InputTracker {
             .map(|argument| argument.name());
         let named = arguments.chain(task.substituted_names());
         inputs.extend(named.filter_map(|name| Some((name.into(), find(name)?))));
-
-        let input_patterns: Vec<PathPattern> = task
-            .recorded_input_patterns(&find)
-            .iter()
-            .filter_map(|text| PathPattern::new(text).ok())
-            .collect();
-        if !input_patterns.is_empty() {
-            inputs.extend(input_artifacts(
-                enclosing.iter().chain([view]),
-                &input_patterns,
-            ));
-        }
         inputs.into_iter().collect()
     }
 
@@ -90,8 +78,7 @@ impl InputTracker {
     /// Collects what no record of this frame has written yet. Subtrees written whole are skipped by
     /// identity, so a view that many steps share costs once; the result does not depend on sharing.
     fn collect_unemitted(&mut self, view: &ValueView, unemitted: &mut SortedMap<Arc<str>, Value>) {
-        let (Some(identity), Some((name, rank, value, left, right))) =
-            (view.identity(), view.parts())
+        let (Some(identity), Some((entry, rank, left, right))) = (view.identity(), view.parts())
         else {
             return;
         };
@@ -100,43 +87,31 @@ impl InputTracker {
             return;
         }
         self.collect_unemitted(left, unemitted);
-        if !OutputKind::File.matches(name) && self.emitted.insert((name.clone(), rank)) {
+        let ScopeEntry::Value(name, value) = entry else {
+            // Files come after all values.
+            return;
+        };
+        if self.emitted.insert((name.clone(), rank)) {
             unemitted.insert(name.clone(), value.clone());
         }
         self.collect_unemitted(right, unemitted);
     }
 }
 
-/// The artifacts that may match a pattern. `views` start with the outermost.
-///
-/// A directory (a tree) can hide files that were written before it, so the order of the writes
-/// matters if one is among the artifacts. A record does not store ranks, so in that case each value
-/// is tagged with its position: the depth of its view, and its rank there.
-fn input_artifacts<'v>(
-    views: impl Iterator<Item = &'v ValueView>,
-    patterns: &[PathPattern],
-) -> impl Iterator<Item = (Arc<str>, Value)> {
-    let mut found = SortedMap::new();
-    let mut has_tree = false;
-    for (view, depth) in views.zip(0..) {
-        view.for_each(&mut |name: &Arc<str>, rank, value: &Value| {
-            if let Some(artifact) = Artifact::from_output(name, value)
-                && patterns.iter().any(|pattern| artifact.may_match(pattern))
-            {
-                has_tree |= matches!(artifact, Artifact::Tree(_));
-                found.insert(name.clone(), ([depth, rank], value.clone()));
-            }
-        });
+/// The artifacts that may match the patterns of an attempt with this view.
+pub fn input_artifacts(enclosing: &[ValueView], view: &ValueView, task: &Task) -> Vec<Artifact> {
+    let find = |name: &str| view.get(name).map(|(_, value)| value.clone());
+    let patterns: Vec<PathPattern> = task
+        .recorded_input_patterns(&find)
+        .iter()
+        .filter_map(|text| PathPattern::new(text).ok())
+        .collect();
+    if patterns.is_empty() {
+        return Vec::new();
     }
-
-    let needs_positions = has_tree && found.len() > 1;
-    found.into_iter().map(move |(name, (position, value))| {
-        let value = if needs_positions {
-            artifact::nest(&name, &value, &position)
-        } else {
-            value
-        };
-        (name, value)
+    let views = Vec::from_iter(enclosing.iter().chain([view]));
+    artifacts_in(&views, &|artifact| {
+        patterns.iter().any(|pattern| artifact.may_match(pattern))
     })
 }
 
@@ -159,11 +134,11 @@ fn collect_within_budget(
     parameters: &mut SortedMap<Arc<str>, Value>,
     budget: &mut usize,
 ) -> bool {
-    let Some((name, _, value, left, right)) = view.parts() else {
+    let Some((entry, _, left, right)) = view.parts() else {
         return true;
     };
-    if !OutputKind::File.matches(name) {
-        let Some(remaining) = budget.checked_sub(name.len() + value.raw_json().len() + 1) else {
+    if let ScopeEntry::Value(name, value) = entry {
+        let Some(remaining) = budget.checked_sub(entry.bytes() + 1) else {
             return false;
         };
         *budget = remaining;

@@ -12,12 +12,14 @@ use dagmar_run_log::{
     AttemptRecord, AttemptStatus, FrameRecord, NodeRecord, NodeStatus, RankRecord, RepeatedFrames,
     RunLogEntry,
 };
+use dagmar_types::artifact::Artifact;
 use dagmar_types::graph::{NodeKind, Task};
 use dagmar_types::ids::{Fence, LogIndex, NodeNo, SectionNo, WorkerId, WorkerNo};
 use dagmar_types::lease::LogRange;
 use dagmar_types::limits::FOLDED_FRAMES_MAX;
 use dagmar_types::metadata::StepMetadata;
-use dagmar_types::output::{OutputKind, OutputSource};
+use dagmar_types::output::OutputSource;
+use dagmar_types::scope::artifacts_in;
 use dagmar_types::scope::{Rank, ValueView};
 use dagmar_types::time::{Span, WallTime};
 use dagmar_types::value::Value;
@@ -26,6 +28,7 @@ use dagmar_types::{json_list, map_items};
 use super::RunningTrials;
 use super::added_frame_records::label_of;
 use super::inputs::InputTracker;
+use crate::query::inputs::input_artifacts;
 use crate::rules::node_end::{output_source_of, rank_of};
 use crate::rules::retry_step::RestartTarget;
 use crate::state::composite::{GroupRow, ItemRange};
@@ -588,6 +591,10 @@ impl RunRow {
             }
         }
 
+        let artifacts = match reused {
+            Some(reused) => reused.artifacts.clone(),
+            None => self.own_artifacts(&step),
+        };
         let group = self.group_of(&step);
         let mut metadata = match reused {
             Some(reused) => reused.metadata.clone(),
@@ -644,6 +651,7 @@ impl RunRow {
                 .into_iter()
                 .map(|output| (output.name, output.value))
                 .collect(),
+            artifacts,
             metadata,
             frame_count: group.map_or(0, GroupRow::recorded_frame_count),
         }
@@ -676,36 +684,48 @@ impl RunRow {
         })
     }
 
-    /// What a node has written in this generation.
+    /// The values that a node has written in this generation. Those of a failed step are discarded.
     fn own_outputs(&self, step: &StepInFrame) -> Vec<RankedOutput> {
         let summary = &step.summary;
         let mut outputs: Vec<RankedOutput> = Vec::new();
         if let Some(group) = self.group_of(step) {
-            group.outputs.for_each(&mut |name, rank, value| {
+            group.outputs.for_each_value(&mut |name, rank, value| {
                 outputs.push(RankedOutput {
                     name: name.clone(),
                     rank,
                     value: value.clone(),
                 });
             });
-        } else if matches!(summary.status, NodeStatus::Succeeded | NodeStatus::Failed)
+        } else if summary.status == NodeStatus::Succeeded
             && let Some(trial) = self.last_trial(summary)
             && let Some(details) = &trial.details
         {
-            let is_success = summary.status == NodeStatus::Succeeded;
             for output in &details.outputs {
-                // The parameters of a failed step are discarded.
-                if is_success || !OutputKind::Parameter.matches(&output.key) {
-                    let rank = rank_of(self.rank(step.section, step.node), output.source);
-                    outputs.push(RankedOutput {
-                        name: output.key.clone(),
-                        rank,
-                        value: output.value.clone(),
-                    });
-                }
+                outputs.push(RankedOutput {
+                    name: output.name.clone(),
+                    rank: rank_of(self.rank(step.section, step.node), output.source),
+                    value: output.value.clone(),
+                });
             }
         }
         outputs
+    }
+
+    /// The artifacts that a node has stored in this generation.
+    fn own_artifacts(&self, step: &StepInFrame) -> Vec<Artifact> {
+        if let Some(group) = self.group_of(step) {
+            return artifacts_in(&[&group.outputs], &|_| true);
+        }
+        let trial = self.last_trial(&step.summary);
+        match (
+            step.summary.status,
+            trial.and_then(|trial| trial.details.as_ref()),
+        ) {
+            (NodeStatus::Succeeded | NodeStatus::Failed, Some(details)) => {
+                details.artifacts.clone()
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// The attempts of a node in this generation, oldest first and numbered from 1.
@@ -753,7 +773,9 @@ impl RunRow {
         let lease = cluster.lease_row(Fence(node.fence))?;
         let gang = self.gangs.get(&(first + node_no.0));
         let view = self.attempt_view(first + node_no.0);
-        let parameters = cursor.input_tracker.inputs(&cursor.enclosing, &view, task);
+        let parameters = cursor
+            .input_tracker
+            .parameters(&cursor.enclosing, &view, task);
         Some(AttemptRecord {
             number: u32::from(node.failed_attempts) + 1,
             status: AttemptStatus::Running,
@@ -773,6 +795,7 @@ impl RunRow {
             last_lines: Arc::default(),
             usage: None,
             parameters,
+            artifacts: input_artifacts(&cursor.enclosing, &view, task),
             grant_index: LogIndex(lease.granted_at),
             record_index: LogIndex::default(),
             ranks: gang.map_or_else(Vec::new, |gang| rank_records(cluster, &gang.summaries())),
@@ -817,7 +840,7 @@ fn attempt_record(
 ) -> AttemptRecord {
     let parameters = cursor
         .input_tracker
-        .inputs(&cursor.enclosing, &trial.view, task);
+        .parameters(&cursor.enclosing, &trial.view, task);
     let details = trial.details.as_deref();
     AttemptRecord {
         number: u32::from(trial.number),
@@ -830,6 +853,7 @@ fn attempt_record(
         last_lines: details.map_or_else(Arc::default, |details| details.last_lines.clone()),
         usage: trial.usage.as_deref().copied(),
         parameters,
+        artifacts: input_artifacts(&cursor.enclosing, &trial.view, task),
         grant_index: LogIndex(trial.granted_at),
         record_index: LogIndex(trial.recorded_at),
         ranks: details.map_or_else(Vec::new, |details| rank_records(cluster, &details.ranks)),

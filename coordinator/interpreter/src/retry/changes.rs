@@ -15,7 +15,6 @@ use dagmar_types::graph::{
     SectionRole, Task, Wait,
 };
 use dagmar_types::ids::{CompositeNo, NodeNo, SectionNo};
-use dagmar_types::output::OutputKind;
 use dagmar_types::scope::Rank;
 use dagmar_types::step_path::wildcard_path;
 
@@ -95,18 +94,17 @@ pub(super) struct EditedList {
     pub(crate) edit: ListEdit,
 }
 
-/// The names of the values that steps wrote, by path with `*` for numbers of frames.
+/// The names of the values and artifacts that steps wrote, by path with `*` for numbers of frames.
 #[derive(Clone, Debug, Default)]
 pub struct OutputNames(SortedMap<String, SortedSet<Arc<str>>>);
 
 impl OutputNames {
     pub fn push(&mut self, node: &NodeRecord) {
         let names = self.0.entry(wildcard_path(&node.path)).or_default();
-        let keys = node.outputs.iter().map(|(key, _)| key);
-        names.extend(
-            keys.filter(|key| !OutputKind::Scratch.matches(key))
-                .cloned(),
-        );
+        names.extend(node.outputs.iter().map(|(name, _)| name.clone()));
+        for artifact in &node.artifacts {
+            names.insert(format!("file {}", artifact.path()).into());
+        }
     }
 }
 

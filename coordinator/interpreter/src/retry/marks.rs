@@ -13,7 +13,6 @@ use dagmar_types::error::sanitize;
 use dagmar_types::graph::{Graph, ParameterKinds, Task};
 use dagmar_types::limits::LARGE_VALUE_BYTES;
 use dagmar_types::metadata::{StepAdoption, StepMetadata};
-use dagmar_types::output::OutputKind;
 use dagmar_types::parameter_kind::ParameterKind;
 use dagmar_types::step_path::format_step_path;
 use dagmar_types::value::Value;
@@ -83,7 +82,7 @@ impl AdoptedSteps {
                     continue;
                 };
                 let value = parse(name, text, kind, &kinds)?;
-                outputs.push((OutputKind::Parameter.key(name), value));
+                outputs.push((Arc::<str>::from(name.as_str()), value));
                 unused.remove(name);
             }
             outputs.sort_by(|a, b| a.0.cmp(&b.0));
@@ -122,6 +121,7 @@ impl AdoptedSteps {
             reason,
             outputs,
             exported: Vec::new(),
+            artifacts: Vec::new(),
             metadata: self.metadata.clone(),
             ..node
         }

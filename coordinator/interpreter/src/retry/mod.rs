@@ -26,12 +26,13 @@ pub use changes::{ExternalChanges, GraphChanges, ListEdit, OutputNames, UsedValu
 use dagmar_run_log::archive_format::{ArchiveDecodeError, decode_entry};
 use dagmar_run_log::retry::{RetrySelection, TransferredSteps};
 use dagmar_run_log::{FrameRecord, NodeRecord, NodeStatus, RepeatedFrames, RunLogEntry, unfold};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::cache_status::CacheStatus;
 use dagmar_types::collections::{SortedMap, SortedSet};
+use dagmar_types::data::TreeRef;
 use dagmar_types::graph::Graph;
 use dagmar_types::ids::{Digest, RunId, SectionNo};
 use dagmar_types::metadata::StepMetadata;
-use dagmar_types::output::OutputKind;
 use dagmar_types::step_path::format_step_reference;
 use dagmar_types::value::Value;
 use dagmar_types::{data, encoding, large_value};
@@ -135,25 +136,38 @@ pub struct OutdatedStep {
     pub advice: Advice,
 }
 
-/// An output that refers to the catalog.
+/// A result of a step that refers to the catalog.
 #[derive(Debug)]
 pub struct StoredResult {
     pub step: Arc<str>,
-    pub key: Arc<str>,
-    pub value: Value,
+    pub content: StoredContent,
+}
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+pub enum StoredContent {
+    Output(Arc<str>, Value),
+    Artifact(Artifact),
+    ScratchFiles(TreeRef),
 }
 
 impl StoredResult {
     pub fn of_step(node: &NodeRecord) -> impl Iterator<Item = StoredResult> {
-        let stored = node.outputs.iter().filter(|(key, value)| {
-            OutputKind::File.matches(key)
-                || data::references_in(value).next().is_some()
-                || !large_value::references_in(value).is_empty()
-        });
-        stored.cloned().map(|(key, value)| StoredResult {
+        let mut contents = Vec::new();
+        for (name, value) in &node.outputs {
+            let has_data = data::references_in(value).next().is_some();
+            if has_data || large_value::has_references(value) {
+                contents.push(StoredContent::Output(name.clone(), value.clone()));
+            }
+        }
+        contents.extend(node.artifacts.iter().cloned().map(StoredContent::Artifact));
+        contents.extend(
+            node.metadata
+                .kept_scratch_files()
+                .map(StoredContent::ScratchFiles),
+        );
+        contents.into_iter().map(|content| StoredResult {
             step: node.path.clone(),
-            key,
-            value,
+            content,
         })
     }
 }
@@ -207,6 +221,7 @@ fn without_result(node: NodeRecord) -> NodeRecord {
         approval: None,
         outputs: Vec::new(),
         exported: Vec::new(),
+        artifacts: Vec::new(),
         metadata: StepMetadata::default(),
         ..node
     }
@@ -433,6 +448,7 @@ impl RetryPlan {
             && repeated.nodes.iter().all(|node| {
                 node.status == NodeStatus::Succeeded
                     && node.outputs.is_empty()
+                    && node.artifacts.is_empty()
                     && node.metadata.is_empty()
             })
             && !self.rerun.intersects(repeated)

@@ -12,12 +12,12 @@ use std::sync::Arc;
 use dagmar_run_log::{NodeCounts, NodeStatus};
 use dagmar_types::graph::{BindError, Branch, Composite, CompositeMode, NodeKind, StepArgument};
 use dagmar_types::ids::{CompositeNo, Digest, SectionNo};
+use dagmar_types::json_list;
 use dagmar_types::map_items::ItemsRequest;
 use dagmar_types::output::OutputSource;
 use dagmar_types::python_objects::with_views;
 use dagmar_types::scope::ValueView;
 use dagmar_types::value::Value;
-use dagmar_types::{artifact, json_list};
 
 use crate::rules::RunTurn;
 use crate::rules::node_end::{output_source_of, rank_of};
@@ -364,7 +364,7 @@ impl RunTurn<'_> {
     /// gets a block of its own.
     fn record_frame(&mut self, frame: u32) {
         let result = self.frame_result(frame);
-        let result_bytes = self.footprint_of_result(frame, &result);
+        let result_bytes = footprint::of_new_view(&result);
         let is_distinct = !result.is_empty() || !self.may_share_record(frame);
         let shared_block = if is_distinct {
             None
@@ -446,17 +446,6 @@ impl RunTurn<'_> {
             self.run.ended_nodes.push(NodeSummary::from_row(node));
         }
         block
-    }
-
-    /// The memory that [`RunTurn::frame_result`] has allocated for `result`. It is 0 except in a
-    /// loop, where each iteration builds a new view and rewrites the values of its artifacts.
-    fn footprint_of_result(&self, frame: u32, result: &ValueView) -> u64 {
-        let mut bytes = footprint::of_new_view(result);
-        if bytes > 0 {
-            let artifacts = self.run.frames.get(frame).result.artifacts();
-            artifacts.for_each(&mut |_, _, value| bytes += value.raw_json().len() as u64);
-        }
-        bytes
     }
 
     /// Cancels the frames of a composite that are not open yet.
@@ -774,7 +763,12 @@ impl RunTurn<'_> {
         }
 
         let mut result = group.initial_values(row.item, is_loop);
-        row.result.for_each(&mut |name, rank, value| {
+        // What this iteration has written ranks above that of all earlier ones.
+        row.result.for_each_file(&mut |file, rank| {
+            let file = file.nested(&[rank]);
+            result = result.with_entry(file.into(), rank_of(row.item + 1, OutputSource::Variable));
+        });
+        row.result.for_each_value(&mut |name, rank, value| {
             // A name that is list-valued in one iteration is list-valued for the whole loop.
             let sources = [
                 result.get(name).map(|(rank, _)| output_source_of(rank)),
@@ -785,9 +779,7 @@ impl RunTurn<'_> {
             } else {
                 OutputSource::Variable
             };
-            let value = artifact::nest(name, value, &[rank]);
-            // The value ranks above those of all earlier iterations.
-            result = result.with(name, rank_of(row.item + 1, source), value);
+            result = result.with(name, rank_of(row.item + 1, source), value.clone());
         });
         result
     }

@@ -74,7 +74,7 @@ impl RunTurn<'_> {
     pub fn add_parameters(&mut self, added: impl IntoIterator<Item = (Arc<str>, Value)>) {
         let mut values = SortedMap::new();
         let submitted = &self.run.initial_scope.overlay;
-        submitted.for_each(&mut |name, _, value| {
+        submitted.for_each_value(&mut |name, _, value| {
             values.insert(name.clone(), value.clone());
         });
         for (name, value) in added {
@@ -82,11 +82,12 @@ impl RunTurn<'_> {
             values.insert(name, value);
         }
 
-        let mut scope = Scope::default();
+        let mut overlay = self.run.initial_scope.overlay.files();
         for (name, value) in values {
-            scope.overlay = scope.overlay.with(&name, 0, value);
+            overlay = overlay.with(&name, 0, value);
         }
-        self.run.initial_scope = Arc::new(scope);
+        let base = None;
+        self.run.initial_scope = Arc::new(Scope { overlay, base });
     }
 
     /// Stores the items that the leader has computed for the request with this digest.

@@ -10,12 +10,11 @@
 use std::sync::Arc;
 
 use dagmar_run_log::NodeStatus;
-use dagmar_types::artifact;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::Graph;
 use dagmar_types::ids::CompositeNo;
-use dagmar_types::output::{OutputKind, OutputSource};
-use dagmar_types::scope::ValueView;
+use dagmar_types::output::OutputSource;
+use dagmar_types::scope::{ScopeEntry, ValueView};
 use dagmar_types::value::Value;
 
 use crate::rules::RunTurn;
@@ -60,6 +59,11 @@ impl RunTurn<'_> {
             let (source, value) = merged.finish(makes_lists, feeds_reducer);
             outputs = outputs.with(&name, rank_of(rank, source), value);
         }
+        // The files stay in the state of the merge, to which a reducer may add its own.
+        let files = &self.run.groups.get(group).merge.files;
+        files.for_each_entry(&mut |file, _| {
+            outputs = outputs.with_entry(file.clone(), rank_of(rank, OutputSource::Variable));
+        });
 
         if feeds_reducer {
             let inputs = reducer_inputs(&graph.graph, &outputs);
@@ -135,7 +139,7 @@ impl RunTurn<'_> {
     fn reduce(&mut self, group: u32, lists: &ValueView, inputs: ValueView) {
         let group_row = self.run.groups.get_mut(group);
         // The second merge starts from these values, so those that the reducer does not write stay.
-        lists.for_each(&mut |name, rank, value| {
+        lists.for_each_value(&mut |name, rank, value| {
             let is_list = output_source_of(rank) == OutputSource::File;
             let merged = MergedValue {
                 values: String::new(),
@@ -164,9 +168,9 @@ fn reducer_inputs(graph: &Graph, merged: &ValueView) -> ValueView {
     }
 
     let mut inputs = ValueView::default();
-    merged.for_each(&mut |name, rank, value| {
-        if !excluded.contains(&&**name) {
-            inputs = inputs.with(name, rank, value.clone());
+    merged.for_each_entry(&mut |entry, rank| {
+        if !matches!(entry, ScopeEntry::Value(name, _) if excluded.contains(&&**name)) {
+            inputs = inputs.with_entry(entry.clone(), rank);
         }
     });
     inputs
@@ -176,7 +180,7 @@ fn reducer_inputs(graph: &Graph, merged: &ValueView) -> ValueView {
 /// [`MergedValue::finish`] has turned the empty ones into null.
 pub fn list_names(merged: &ValueView) -> Vec<Arc<str>> {
     let mut names = Vec::new();
-    merged.for_each(&mut |name, rank, value| {
+    merged.for_each_value(&mut |name, rank, value| {
         if output_source_of(rank) == OutputSource::File && value.raw_json().starts_with('[') {
             names.push(name.clone());
         }
@@ -244,14 +248,15 @@ impl GroupRow {
         // The merged result can be dropped, because the item's trials hold its outputs.
         let result = std::mem::take(&mut self.ranges.get_mut(index).result);
         let mut copied = 0;
-        result.for_each(&mut |name, rank, value| {
-            let value = &artifact::nest(name, value, &[position, rank]);
+        result.for_each_file(&mut |file, rank| {
+            let file = file.nested(&[position, rank]);
+            copied += footprint::of_file(&file);
+            self.merge.files = self.merge.files.with_entry(file.into(), position);
+        });
+        result.for_each_value(&mut |name, rank, value| {
             if makes_lists {
                 // The item is copied into `values` now, and again when that text becomes a `Value`.
-                copied += 2 * (value.raw_json().len() + ", ".len());
-            } else if OutputKind::File.matches(name) {
-                // `nest` has made a new value for the artifact.
-                copied += value.raw_json().len();
+                copied += 2 * (value.raw_json().len() + ", ".len()) as u64;
             }
 
             let merged = self
@@ -272,7 +277,7 @@ impl GroupRow {
             merged.last = value.clone();
             merged.is_list |= output_source_of(rank) == OutputSource::File;
         });
-        copied as u64
+        copied
     }
 }
 

@@ -10,10 +10,13 @@
 use std::sync::Arc;
 
 use dagmar_run_log::{AttemptStatus, NodeStatus, display};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::graph::Task;
 use dagmar_types::ids::{Fence, NodeNo, WorkerNo};
 use dagmar_types::lease::{Outcome, TrialStatus};
-use dagmar_types::output::{OutputKind, OutputSource, OutputValue};
+use dagmar_types::metadata::StepMetadata;
+use dagmar_types::output::{OutputSource, OutputValue};
+use dagmar_types::scope::FileEntry;
 use dagmar_types::scope::{Rank, ValueView};
 use dagmar_types::time::{Span, WallTime};
 
@@ -131,20 +134,20 @@ impl RunTurn<'_> {
         };
 
         let trial_status = outcome.status;
-        let outputs = &outcome.outputs;
         // A task with `poll` exits with an error to say "not yet". That spends no attempt.
         let is_unanswered = self.is_unanswered_poll(row, trial_status);
-        if trial_status == TrialStatus::Succeeded && !outputs.is_empty() {
-            let output_view = self.output_view(row, outputs);
+        if trial_status == TrialStatus::Succeeded {
+            let files = self.file_view(row, &outcome.artifacts, &outcome.metadata);
+            let output_view = self.output_view(row, &outcome.outputs).join(&files);
             self.publish_outputs(row, output_view);
         } else if let TrialStatus::Failed(reason) = trial_status
-            && !outputs.is_empty()
             && !is_unanswered
         {
             // Only the last attempt publishes its files: a further attempt must see the same inputs
             // as this one.
             if self.is_last_attempt(row, u32::from(attempt), reason) && memory_increase.is_none() {
-                self.publish_files(row, outputs);
+                let files = self.file_view(row, &outcome.artifacts, &outcome.metadata);
+                self.extend_view(row, &files);
             }
         }
 
@@ -207,6 +210,7 @@ impl RunTurn<'_> {
         }
         Some(self.share_details(TrialDetails {
             outputs: outcome.outputs,
+            artifacts: outcome.artifacts,
             metadata: outcome.metadata,
             log: outcome.log,
             last_lines: outcome.last_lines,
@@ -308,18 +312,48 @@ impl RunTurn<'_> {
     }
 
     pub(super) fn output_view(&self, row: u32, outputs: &[OutputValue]) -> ValueView {
-        let (section, node_no) = self.run.locate(row);
-        let rank = self.run.rank(section, node_no);
         let mut view = ValueView::default();
         for output in outputs {
-            let value_rank = rank_of(rank, output.source);
-            view = view.with(&output.key, value_rank, output.value.clone());
+            let rank = self.rank_of_output(row, output.source);
+            view = view.with(&output.name, rank, output.value.clone());
         }
         view
     }
 
+    /// The files that a step passes on, also to its handler if it has failed. Charges the run for them.
+    pub(super) fn file_view(
+        &mut self,
+        row: u32,
+        artifacts: &[Artifact],
+        metadata: &StepMetadata,
+    ) -> ValueView {
+        let stored = artifacts.iter().cloned().map(FileEntry::artifact);
+        let changed = metadata
+            .changed_files
+            .iter()
+            .cloned()
+            .map(FileEntry::Changed);
+        let mut view = ValueView::default();
+        for file in stored.chain(changed) {
+            self.charge(footprint::ENTRY + footprint::of_file(&file));
+            view = view.with_entry(
+                file.into(),
+                self.rank_of_output(row, OutputSource::Variable),
+            );
+        }
+        view
+    }
+
+    fn rank_of_output(&self, row: u32, source: OutputSource) -> Rank {
+        let (section, node_no) = self.run.locate(row);
+        rank_of(self.run.rank(section, node_no), source)
+    }
+
     /// Adds the outputs of a succeeded node to its own view and to the result of its frame.
     pub fn publish_outputs(&mut self, row: u32, output_view: ValueView) {
+        if output_view.is_empty() {
+            return;
+        }
         let frame = self.run.nodes.get(row).frame;
         // The entries are charged once for `output_view`, and once more for their copy in the
         // frame's result. An empty result needs no copy, since it can share `output_view`.
@@ -332,17 +366,6 @@ impl RunTurn<'_> {
         self.extend_view(row, &output_view);
         let frame = self.run.frames.get_mut(frame);
         frame.result = frame.result.join(&output_view);
-    }
-
-    /// Makes the files that a failed step produced visible to its handler. Its parameters are
-    /// discarded.
-    pub(super) fn publish_files(&mut self, row: u32, outputs: &[OutputValue]) {
-        let files = outputs
-            .iter()
-            .filter(|output| OutputKind::File.matches(&output.key));
-        let output_view = self.output_view(row, &files.cloned().collect::<Vec<_>>());
-        self.charge(footprint::of_new_view(&output_view));
-        self.extend_view(row, &output_view);
     }
 
     pub fn task(&self, row: u32) -> Option<&Task> {

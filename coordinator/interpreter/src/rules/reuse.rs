@@ -138,17 +138,18 @@ impl RunTurn<'_> {
             .outputs
             .iter()
             .map(|(name, value)| OutputValue {
-                key: name.clone(),
+                name: name.clone(),
                 value: value.clone(),
                 source: record.source_of(name),
             })
             .collect();
         self.charge(footprint::of_outputs(&outputs));
+        let files = self.file_view(row, &record.artifacts, &record.metadata);
         if record.status == NodeStatus::Succeeded {
-            let output_view = self.output_view(row, &outputs);
+            let output_view = self.output_view(row, &outputs).join(&files);
             self.publish_outputs(row, output_view);
         } else {
-            self.publish_files(row, &outputs);
+            self.extend_view(row, &files);
         }
         self.end_node(row, record.status, EndReason::Reused);
     }

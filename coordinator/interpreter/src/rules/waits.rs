@@ -296,7 +296,7 @@ impl RunTurn<'_> {
             return;
         };
         let outputs = [OutputValue {
-            key: name.into(),
+            name: name.into(),
             value: value.clone(),
             source: OutputSource::File,
         }];

@@ -95,8 +95,8 @@ pub struct GroupRow {
 #[derive(Clone, Debug, Default)]
 pub struct ItemsScope {
     pub(crate) all: OnceLock<Arc<Scope>>,
-    /// Its artifacts, for steps that have `with`.
-    pub(crate) artifacts: OnceLock<Option<Arc<Scope>>>,
+    /// Its files, for steps that have `with`.
+    pub(crate) files: OnceLock<Option<Arc<Scope>>>,
 }
 
 /// Where each item of a map starts in its list. Built when an item is first looked up by its
@@ -133,6 +133,8 @@ pub struct MergeState {
     /// The next item to merge.
     pub(crate) next: u32,
     pub(crate) names: SortedMap<Arc<str>, MergedValue>,
+    /// Ranked by the positions of their items.
+    pub(crate) files: ValueView,
 }
 
 #[derive(Clone, Debug)]

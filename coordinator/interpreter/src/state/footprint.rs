@@ -4,6 +4,7 @@
 //! A run is charged wherever it allocates something that lasts, and holds the sum until it leaves the
 //! state. Where its record would be much larger than its rows, it is charged for the record.
 
+use dagmar_types::artifact::Artifact;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{Graph, NodeKind, SecretSource, Task};
 use dagmar_types::ids::{NodeNo, SectionNo};
@@ -11,6 +12,7 @@ use dagmar_types::lease::{CallKey, CallOutcome, NamedValue, StepRequest};
 use dagmar_types::metadata::StepMetadata;
 use dagmar_types::output::OutputValue;
 use dagmar_types::scope::ValueView;
+use dagmar_types::scope::{FileEntry, ScopeEntry};
 use dagmar_types::value::Value;
 
 use super::trial::TrialRow;
@@ -40,6 +42,7 @@ pub const PAYLOAD: u64 = 4_096;
 pub const POOL: u64 = 1_024;
 
 /// The row of a call, and its entries in the indexes.
+const FILE: u64 = 192;
 const CALL: u64 = 512;
 const CALL_KEY: u64 = 32;
 /// The label of a cached step.
@@ -52,8 +55,8 @@ const PENDING_NODE: u64 = 384;
 const TRIAL: u64 = 80;
 const TRIAL_USAGE: u64 = 48;
 const RANK: u64 = 80;
-const TRIAL_DETAILS: u64 = 128;
-const METADATA: u64 = 296;
+const TRIAL_DETAILS: u64 = 152;
+const METADATA: u64 = 320;
 /// A string in a list, without its text.
 const NAME: u64 = 48;
 /// The number of a frame in a path, with its dots.
@@ -190,8 +193,18 @@ pub fn of_value(name: &str, value: &Value) -> u64 {
 pub(crate) fn of_outputs(outputs: &[OutputValue]) -> u64 {
     outputs
         .iter()
-        .map(|output| of_value(&output.key, &output.value))
+        .map(|output| of_value(&output.name, &output.value))
         .sum()
+}
+
+/// The footprint of a file in a view, without its entry.
+pub(crate) fn of_file(file: &FileEntry) -> u64 {
+    FILE + file.bytes() as u64
+}
+
+pub(crate) fn of_artifacts(artifacts: &[Artifact]) -> u64 {
+    let bytes = artifacts.iter().map(|artifact| artifact.bytes() as u64);
+    bytes.map(|bytes| FILE + bytes).sum()
 }
 
 fn of_metadata(metadata: &StepMetadata) -> u64 {
@@ -254,6 +267,7 @@ pub(crate) fn of_trial(trial: &TrialRow) -> u64 {
     }
     if let Some(details) = &trial.details {
         footprint += TRIAL_DETAILS + details.last_lines.len() as u64 + of_outputs(&details.outputs);
+        footprint += of_artifacts(&details.artifacts);
         footprint += of_metadata(&details.metadata) + RANK * details.ranks.len() as u64;
     }
     footprint
@@ -266,7 +280,13 @@ pub(crate) fn of_trial(trial: &TrialRow) -> u64 {
 /// views share, so replicas agree.
 pub(crate) fn of_new_view(view: &ValueView) -> u64 {
     let mut footprint = 0;
-    view.for_each_unshared(&mut |name| footprint += ENTRY + name.len() as u64);
+    view.for_each_unshared(&mut |entry| {
+        footprint += match entry {
+            ScopeEntry::Value(name, _) => ENTRY + name.len() as u64,
+            // A snapshot does not share it with the other views that have it.
+            ScopeEntry::File(file) => ENTRY + of_file(file),
+        }
+    });
     footprint
 }
 
@@ -287,6 +307,7 @@ mod tests {
         let rows = [
             (size_of::<RunRow>(), RUN),
             (size_of::<GroupRow>(), GROUP),
+            (size_of::<FileEntry>(), FILE),
             (size_of::<ItemRange>(), RANGE),
             (size_of::<FrameRow>(), FRAME),
             (size_of::<NodeRow>(), NODE),

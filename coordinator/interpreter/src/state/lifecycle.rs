@@ -10,6 +10,7 @@ use dagmar_state_types::per_namespace::PerNamespace;
 use dagmar_types::context::RunContext;
 use dagmar_types::ids::{LogIndex, RunId, RunNo};
 use dagmar_types::namespace::Namespace;
+use dagmar_types::scope::FileEntry;
 use dagmar_types::scope::Scope;
 use dagmar_types::time::LogTime;
 use dagmar_types::value::Value;
@@ -119,6 +120,11 @@ impl RunRow {
             self.footprint += footprint::of_value(name, value);
             scope.overlay = scope.overlay.with(name, 0, value.clone());
         }
+        for (artifact, rank) in self.context.fields.initial_artifacts().into_iter().zip(0..) {
+            let file = FileEntry::artifact(artifact);
+            self.footprint += footprint::ENTRY + footprint::of_file(&file);
+            scope.overlay = scope.overlay.with_entry(file.into(), rank);
+        }
         self.initial_scope = Arc::new(scope);
         self.generation = generation;
         self.imported = imported.map(Arc::new);
@@ -128,9 +134,11 @@ impl RunRow {
     /// The same run before its first step, with the results that it keeps.
     pub fn restarted(&self, kept: KeptResults, entry: EntryContext) -> RunRow {
         let mut parameters = Vec::new();
-        self.initial_scope.overlay.for_each(&mut |name, _, value| {
-            parameters.push((name.clone(), value.clone()));
-        });
+        self.initial_scope
+            .overlay
+            .for_each_value(&mut |name, _, value| {
+                parameters.push((name.clone(), value.clone()));
+            });
         let fresh = RunRow::new(
             self.number,
             self.namespace.clone(),

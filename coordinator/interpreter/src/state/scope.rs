@@ -90,18 +90,18 @@ pub fn of_arguments(run: &RunRow, row: u32, arguments: &ValueView) -> Scope {
     let node = run.nodes.get(row);
     let frame = run.frames.get(node.frame);
     let base = if frame.is_root() {
-        run.initial_scope.only_artifacts()
+        run.initial_scope.only_files()
     } else {
         let group = run.groups.get(frame.group);
         let shared = group
             .scope
-            .artifacts
-            .get_or_init(|| of_group(run, group).only_artifacts());
-        Scope::stack(frame_values(run, frame).artifacts(), shared.clone())
+            .files
+            .get_or_init(|| of_group(run, group).only_files());
+        Scope::stack(frame_values(run, frame).files(), shared.clone())
     };
 
     Scope {
-        overlay: node.view.artifacts().join(arguments),
+        overlay: node.view.files().join(arguments),
         base,
     }
 }

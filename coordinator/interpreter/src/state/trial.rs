@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use dagmar_run_log::AttemptStatus;
 use dagmar_state_types::cow_table::Freeze;
+use dagmar_types::artifact::Artifact;
 use dagmar_types::ids::WorkerNo;
 use dagmar_types::lease::{ExitReason, LogRange};
 use dagmar_types::metadata::StepMetadata;
@@ -43,6 +44,7 @@ pub struct TrialRow {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TrialDetails {
     pub(crate) outputs: Vec<OutputValue>,
+    pub(crate) artifacts: Vec<Artifact>,
     pub(crate) metadata: StepMetadata,
     pub(crate) log: Option<LogRange>,
     pub(crate) last_lines: Arc<str>,

@@ -152,7 +152,7 @@ fields!(ItemRange {
     ended_at,
     result
 });
-fields!(MergeState { next, names });
+fields!(MergeState { next, names, files });
 fields!(MergedValue {
     values,
     last,
@@ -318,6 +318,7 @@ wrapped!(ClassNo, FrameFlags, NodeFlags);
 impl PackShared for TrialDetails {
     fn pack_shared(&self, writer: &mut Writer<'_>) {
         self.outputs.pack(writer);
+        self.artifacts.pack(writer);
         self.metadata.pack(writer);
         self.log.pack(writer);
         self.last_lines.pack(writer);
@@ -327,6 +328,7 @@ impl PackShared for TrialDetails {
     fn unpack_shared(reader: &mut Reader<'_>) -> Result<Arc<Self>, RestoreError> {
         Ok(Arc::new(TrialDetails {
             outputs: Pack::unpack(reader)?,
+            artifacts: Pack::unpack(reader)?,
             metadata: Pack::unpack(reader)?,
             log: Pack::unpack(reader)?,
             last_lines: Pack::unpack(reader)?,

@@ -11,7 +11,7 @@ use dagmar_types::ids::{ClusterId, Digest, LogIndex, ReplicaId, StorageId, Term}
 
 /// The version of all these formats. It also stands for a whole data directory, backup or store, so
 /// raise it whenever those of an earlier build become unreadable.
-pub(super) const VERSION: u16 = 11;
+pub(super) const VERSION: u16 = 12;
 /// The largest plausible number of members of one kind; more means damage.
 const MEMBERS_MAX: u32 = 1_000;
 
@@ -355,7 +355,7 @@ mod tests {
                 first,
                 last,
             },
-            "raft-state-v11.bin",
+            "raft-state-v12.bin",
         );
     }
 
@@ -371,7 +371,7 @@ mod tests {
                 owner,
                 base: meta(),
             },
-            "raft-base-v11.bin",
+            "raft-base-v12.bin",
         );
     }
 
@@ -385,7 +385,7 @@ mod tests {
             bytes: 4_000,
             digest,
         };
-        check(&footer, "raft-snapshot-footer-v11.bin");
+        check(&footer, "raft-snapshot-footer-v12.bin");
     }
 
     #[test]
@@ -398,7 +398,7 @@ mod tests {
                 sequence: 99,
                 last,
             },
-            "raft-watermark-v11.bin",
+            "raft-watermark-v12.bin",
         );
     }
 
@@ -413,7 +413,7 @@ mod tests {
         let mut body = Vec::new();
         let mut sealed = Vec::new();
         seal_entry(&entry, &mut body, &mut sealed);
-        let golden = dagmar_support::golden::frozen("raft-entry-v11.bin", &sealed);
+        let golden = dagmar_support::golden::frozen("raft-entry-v12.bin", &sealed);
         assert_eq!(open_entry(&golden).unwrap(), entry);
         assert!(
             open_entry(&envelope::seal(
@@ -427,7 +427,7 @@ mod tests {
         body[16] = 2;
         assert!(open_entry(&envelope::seal(EnvelopeKind::LogEntry, VERSION, &body)).is_err());
         seal_chunk(3, b"chunk", &mut body, &mut sealed);
-        let golden = dagmar_support::golden::frozen("raft-snapshot-chunk-v11.bin", &sealed);
+        let golden = dagmar_support::golden::frozen("raft-snapshot-chunk-v12.bin", &sealed);
         assert_eq!(open_chunk(3, &golden).unwrap(), b"chunk");
         assert!(open_chunk(4, &sealed).is_err(), "wrong chunk number");
     }

@@ -22,7 +22,6 @@ use dagmar_storage::tree::LayerContent;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Error;
 use dagmar_types::ids::{Digest, RunId};
-use dagmar_types::output::OutputKind;
 use dagmar_types::time::WallTime;
 
 use super::file_links::content_key;
@@ -246,10 +245,7 @@ impl Backward<'_, '_> {
 
     /// Looks for the searched file among the `file` and `dir` parameters of a run.
     fn visit_parameters(&mut self, run: &RecordedRun<'_>) -> Result<(), Error> {
-        let parameters = self
-            .search
-            .reader
-            .outputs(&run.record.initial_parameters, None)?;
+        let parameters = self.search.reader.initial_data(&run.record)?;
         let mut found = self.outputs_of_interest(parameters)?;
         found.retain(|data| self.search.is_searched(data.hash()));
         self.note_location(&found);
@@ -269,7 +265,7 @@ impl Backward<'_, '_> {
     fn visit_step(&mut self, run: &RecordedRun<'_>, index: usize) -> Result<(), Error> {
         let step = &run.steps()?[index];
         let trace = self.search.reader.trace(run, step)?;
-        let outputs = self.search.reader.outputs(&step.outputs, trace.as_ref())?;
+        let outputs = self.search.reader.outputs(step, trace.as_ref())?;
         let found = self.outputs_of_interest(outputs)?;
         let values = self.wanted_values.remove(&index).unwrap_or_default();
         if found.is_empty() && values.is_empty() {
@@ -358,9 +354,7 @@ impl Backward<'_, '_> {
                 .all(|(name, _)| !names.contains(&**name));
         step.outputs
             .iter()
-            .filter(|(name, _)| {
-                names.contains(&**name) || (is_call && OutputKind::Parameter.matches(name))
-            })
+            .filter(|(name, _)| names.contains(&**name) || is_call)
             .map(|(name, value)| value_item(Kind::Value, name, Some(value)))
             .collect()
     }
@@ -481,11 +475,10 @@ impl Backward<'_, '_> {
                 break;
             }
             for (index, step) in steps.iter().enumerate() {
-                let names = step
-                    .outputs
-                    .iter()
-                    .filter_map(|(key, _)| OutputKind::Parameter.name_in(key))
-                    .filter(|name| result.includes(&step.path, name, run.graph.result.as_ref()));
+                let names =
+                    step.outputs.iter().map(|(name, _)| &**name).filter(|name| {
+                        result.includes(&step.path, name, run.graph.result.as_ref())
+                    });
                 for name in names {
                     self.want_value(run, result.target.generation, index, input, name)?;
                 }

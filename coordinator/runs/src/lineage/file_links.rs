@@ -111,7 +111,7 @@ impl Indexer<'_> {
                 self.links.add(Link::to_name(Relation::Read, &target.uid));
             }
         }
-        for data in self.reader.outputs(&record.initial_parameters, None)? {
+        for data in self.reader.initial_data(record)? {
             self.add_data(Relation::Wrote, &data)?;
         }
 
@@ -129,7 +129,7 @@ impl Indexer<'_> {
         let trace = self.reader.trace(run, step)?;
         // A composite only repeats the outputs of its steps.
         if step.frame_count == 0 {
-            for data in self.reader.outputs(&step.outputs, trace.as_ref())? {
+            for data in self.reader.outputs(step, trace.as_ref())? {
                 self.add_data(Relation::Wrote, &data)?;
             }
         }

@@ -490,7 +490,7 @@ impl Forward<'_, '_> {
             self.add_key(Link::to_name(Relation::Read, name).1, producer);
         }
 
-        let outputs = self.search.reader.outputs(&step.outputs, trace)?;
+        let outputs = self.search.reader.outputs(step, trace)?;
         for data in &outputs {
             self.add_derived(data, producer, input_hashes);
             if let LayerContent::Tree(tree) = &data.layer.content {

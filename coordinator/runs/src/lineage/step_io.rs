@@ -18,12 +18,13 @@ use dagmar_diff::recorded_run::recorded_inputs::{
 use dagmar_diff::recorded_run::{RecordedRun, STEPS_IN_MEMORY_MAX, Steps, environments};
 use dagmar_proto::v1::{self, LineageItemKind as Kind};
 use dagmar_run_log::NodeRecord;
+use dagmar_run_log::RunRecord;
 use dagmar_run_log::display::{describe_references, shorten};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{FileState, Input, Observation, SharedInputs, Trace};
 use dagmar_storage::tree::{Layer, LayerContent, Tree};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::artifact::PathPattern;
-use dagmar_types::artifact_listing::artifacts_in;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::data::{FileContent, FileLocation, display_path};
 use dagmar_types::error::Error;
@@ -31,7 +32,6 @@ use dagmar_types::formatting::format_count;
 use dagmar_types::graph::{Graph, ItemSource, is_inside};
 use dagmar_types::ids::Digest;
 use dagmar_types::inputs::StepInput;
-use dagmar_types::output::OutputKind;
 use dagmar_types::parameter::constant_hash;
 use dagmar_types::step_path::format_step_reference;
 use dagmar_types::value::Value;
@@ -233,8 +233,8 @@ pub(super) fn artifact_producers(steps: &[NodeRecord]) -> HashMap<(PathBuf, Dige
         if step.frame_count > 0 {
             continue;
         }
-        for artifact in artifacts_in(&step.outputs) {
-            let layer = Layer::from(&artifact);
+        for artifact in &step.artifacts {
+            let layer = Layer::from(artifact);
             let hash = hash_of(&layer);
             producers.insert((layer.path, hash), at);
         }
@@ -404,10 +404,8 @@ pub(super) fn value_item(kind: Kind, name: &str, value: Option<&Value>) -> v1::L
 
 /// The returned values and the metrics of a step.
 pub(super) fn returned_items(step: &NodeRecord) -> impl Iterator<Item = v1::LineageItem> {
-    let values = step.outputs.iter().filter_map(|(key, value)| {
-        let name = OutputKind::Parameter.name_in(key)?;
-        Some(value_item(Kind::Value, name, Some(value)))
-    });
+    let outputs = step.outputs.iter();
+    let values = outputs.map(|(name, value)| value_item(Kind::Value, name, Some(value)));
     let metrics = step
         .metadata
         .metrics
@@ -748,32 +746,47 @@ impl<'a> Reader<'a> {
         Ok(items)
     }
 
-    /// The files and directories in the outputs of a step, or in the parameters of a run.
+    /// The files and directories that a step has stored, returned or written.
     pub fn outputs(
         &mut self,
-        values: &[(Arc<str>, Value)],
+        step: &NodeRecord,
         trace: Option<&Trace>,
     ) -> Result<Vec<Data>, Error> {
-        let artifacts = artifacts_in(values);
+        let mut data = self.stored_data(&step.artifacts, &step.outputs)?;
+        let writes = trace.iter().flat_map(|trace| &trace.writes);
+        add_traced(
+            &mut data,
+            writes.filter_map(|write| traced_file(write.path.as_path(), &write.state)),
+        );
+        Ok(data)
+    }
+
+    /// The files and directories with which a run has started.
+    pub fn initial_data(&mut self, record: &RunRecord) -> Result<Vec<Data>, Error> {
+        self.stored_data(
+            &record.context.initial_artifacts(),
+            &record.initial_parameters,
+        )
+    }
+
+    fn stored_data(
+        &mut self,
+        artifacts: &[Artifact],
+        values: &[(Arc<str>, Value)],
+    ) -> Result<Vec<Data>, Error> {
         let mut data = Vec::from_iter(
             artifacts
                 .iter()
                 .map(|artifact| Data::new(Kind::Artifact, artifact.into())),
         );
         for (name, value) in values {
-            if !may_hold_data(name, value) {
+            if !may_hold_data(value) {
                 continue;
             }
             for layer in self.find_data(name, value)? {
                 data.push(Data::new(Kind::Data, layer));
             }
         }
-
-        let writes = trace.iter().flat_map(|trace| &trace.writes);
-        add_traced(
-            &mut data,
-            writes.filter_map(|write| traced_file(write.path.as_path(), &write.state)),
-        );
         Ok(data)
     }
 
@@ -794,7 +807,7 @@ impl<'a> Reader<'a> {
         value: &Value,
         item_frame: Option<&str>,
     ) -> Result<Vec<Layer>, Error> {
-        if !may_hold_data(name, value) {
+        if !may_hold_data(value) {
             return Ok(Vec::new());
         }
         let key = (name.clone(), value.clone());
@@ -882,10 +895,7 @@ impl Items {
 
 /// The artifacts that were available to a step's last attempt and that its `get` may select.
 fn artifacts_got(graph: &Graph, step: &NodeRecord) -> Vec<Data> {
-    let artifacts = step
-        .attempts
-        .last()
-        .map(|attempt| artifacts_in(&attempt.parameters));
+    let artifacts = step.attempts.last().map(|attempt| &attempt.artifacts);
     let Some(artifacts) = artifacts.filter(|artifacts| !artifacts.is_empty()) else {
         return Vec::new();
     };

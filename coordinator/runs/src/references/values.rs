@@ -12,7 +12,6 @@ use dagmar_api::{RunLog, RunService, no_such_step};
 use dagmar_history::Archive;
 use dagmar_run_log::{NodeRecord, NodeStatus, RunLogEntry, RunStatus};
 use dagmar_types::artifact::Artifact;
-use dagmar_types::artifact_listing::artifacts_in;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::data::DataRef;
 use dagmar_types::error::{Code, Error, sanitize};
@@ -21,7 +20,6 @@ use dagmar_types::ids::Digest;
 use dagmar_types::large_value::{self, ValueBudget};
 use dagmar_types::limits::RESULT_BYTES_MAX;
 use dagmar_types::markers::has_markers;
-use dagmar_types::output::OutputKind;
 use dagmar_types::parameter::is_hidden;
 use dagmar_types::python_objects;
 use dagmar_types::step_path::format_step_reference;
@@ -104,7 +102,7 @@ fn read_result_text(service: &dyn RunService, blob: Digest) -> Result<String, Er
 /// A final parameter of the run, or else the artifact that its steps have stored at this path.
 fn output_of_run(run_log: RunLog, name: &str) -> Result<Value, Error> {
     let run = &run_log.record.run_id;
-    let missing = match named_output(&run_log.record.final_parameters, name, run.as_str()) {
+    let missing = match named_output(&run_log.record.final_parameters, &[], name, run.as_str()) {
         Ok(value) => return Ok(value),
         Err(error) => error,
     };
@@ -113,7 +111,7 @@ fn output_of_run(run_log: RunLog, name: &str) -> Result<Value, Error> {
     for entry in run_log.entries {
         if let RunLogEntry::Node(step) = entry?
             && step.status == NodeStatus::Succeeded
-            && let Some(artifact) = stored_artifacts(&step.outputs).remove(name)
+            && let Some(artifact) = stored_artifacts(&step.artifacts).remove(name)
         {
             if found.as_ref().is_some_and(|other| *other != artifact) {
                 let message = format!("several steps of {run} have stored {}", sanitize(name));
@@ -138,7 +136,7 @@ fn output_of_step(run_log: RunLog, path: &str, output: Option<&str>) -> Result<V
         return Err(Error::new(Code::Usage, message).with_help(format!("dagmar show {owner}")));
     }
     if let Some(name) = output {
-        return named_output(&step.outputs, name, &owner);
+        return named_output(&step.outputs, &step.artifacts, name, &owner);
     }
     if let Some(names) = graph.task_at(path).and_then(tuple_elements)
         && let Some(tuple) = expressions::evaluate(&expressions::tuple_of(&names), &step.outputs)?
@@ -152,7 +150,7 @@ fn output_of_step(run_log: RunLog, path: &str, output: Option<&str>) -> Result<V
         outputs.retain(|name, _| !is_hidden(name));
     }
     if outputs.is_empty() {
-        outputs = stored_artifacts(&step.outputs);
+        outputs = stored_artifacts(&step.artifacts);
     }
     if outputs.len() > 1 {
         return Ok(object_of(&outputs));
@@ -203,15 +201,10 @@ impl<'a> DynamicFunction<'a> {
         if body.status == NodeStatus::Succeeded {
             body.status = section.status;
         }
-        body.outputs.retain(|(key, _)| {
-            let returned = OutputKind::Parameter.name_in(key);
-            returned.is_none_or(|name| name == self.result)
-        });
+        body.outputs.retain(|(name, _)| **name == *self.result);
         // A function that never waits returns a placeholder, which its section overwrites.
-        for (key, value) in &mut body.outputs {
-            if OutputKind::Parameter.name_in(key).is_some()
-                && let Some(computed) = find(&section.outputs, key)
-            {
+        for (name, value) in &mut body.outputs {
+            if let Some(computed) = find(&section.outputs, name) {
                 *value = computed.clone();
             }
         }
@@ -228,8 +221,13 @@ fn tuple_elements(task: &Task) -> Option<Vec<&str>> {
     is_tuple.then_some(names)
 }
 
-fn named_output(outputs: &[(Arc<str>, Value)], name: &str, owner: &str) -> Result<Value, Error> {
-    let mut all = stored_artifacts(outputs);
+fn named_output(
+    outputs: &[(Arc<str>, Value)],
+    artifacts: &[Artifact],
+    name: &str,
+    owner: &str,
+) -> Result<Value, Error> {
+    let mut all = stored_artifacts(artifacts);
     all.extend(returned_values(outputs));
     all.remove(name).ok_or_else(|| {
         let listed = all.keys().take(LISTED_OUTPUTS_MAX);
@@ -242,23 +240,17 @@ fn named_output(outputs: &[(Arc<str>, Value)], name: &str, owner: &str) -> Resul
 }
 
 fn returned_values(outputs: &[(Arc<str>, Value)]) -> SortedMap<String, Value> {
-    let mut values = SortedMap::new();
-    for (key, value) in outputs {
-        if let Some(name) = OutputKind::Parameter.name_in(key) {
-            values.insert(name.to_owned(), value.clone());
-        }
-    }
+    let values = outputs.iter();
     values
+        .map(|(name, value)| (name.to_string(), value.clone()))
+        .collect()
 }
 
 /// The artifacts as `file` and `dir` values, by path. If several patterns have stored files of one
 /// directory, its value is a list with a directory for each of them.
-fn stored_artifacts(outputs: &[(Arc<str>, Value)]) -> SortedMap<String, Value> {
+fn stored_artifacts(artifacts: &[Artifact]) -> SortedMap<String, Value> {
     let mut by_path = SortedMap::<String, Vec<String>>::new();
-    for artifact in artifacts_in(outputs)
-        .iter()
-        .filter(|artifact| artifact.is_stored())
-    {
+    for artifact in artifacts.iter().filter(|artifact| artifact.is_stored()) {
         let path = match artifact.path() {
             "" => UNNAMED_DIRECTORY,
             path => path,

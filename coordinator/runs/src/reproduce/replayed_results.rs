@@ -10,6 +10,7 @@ use dagmar_diff::recorded_run::{RecordedRun, images};
 use dagmar_history::{Archive, ImportedSteps};
 use dagmar_interpreter::retry::encode_import;
 use dagmar_run_log::{NodeRecord, NodeStatus, RunLogEntry, unfold};
+use dagmar_storage::replay::artifact_fingerprint;
 use dagmar_storage::replay::{RecordedResults, RecordedStep, fingerprint};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::context::Reproduction;
@@ -128,7 +129,14 @@ pub(super) fn collect(
     if !results.steps.is_empty() {
         let outputs = steps.iter().flat_map(|node| &node.outputs);
         let values = record.initial_parameters.iter().chain(outputs);
-        results.known_values = values.map(|(key, value)| fingerprint(key, value)).collect();
+        results.known_values = values
+            .map(|(name, value)| fingerprint(name, value))
+            .collect();
+        let given = record.context.initial_artifacts();
+        let artifacts = steps.iter().flat_map(|node| &node.artifacts).chain(&given);
+        results
+            .known_values
+            .extend(artifacts.map(artifact_fingerprint));
     }
     Ok(results)
 }
@@ -166,10 +174,10 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
         _ => return None,
     };
 
-    let outputs = node.outputs.iter().map(|(key, value)| OutputValue {
-        key: key.clone(),
+    let outputs = node.outputs.iter().map(|(name, value)| OutputValue {
+        name: name.clone(),
         value: value.clone(),
-        source: node.source_of(key),
+        source: node.source_of(name),
     });
     let inputs = attempt
         .map(|attempt| fingerprints(&attempt.parameters))
@@ -184,8 +192,10 @@ fn result_of(node: &NodeRecord) -> Option<RecordedStep> {
     Some(RecordedStep {
         failure,
         outputs: outputs.collect(),
+        artifacts: node.artifacts.clone(),
         metadata: metadata.into(),
         inputs,
+        input_artifacts: attempt.map_or_else(Vec::new, |attempt| attempt.artifacts.clone()),
         ..RecordedStep::default()
     })
 }
@@ -244,7 +254,7 @@ fn index_name(mode: &CompositeMode) -> Option<String> {
 fn fingerprints(values: &[(Arc<str>, Value)]) -> SortedMap<Arc<str>, Digest> {
     values
         .iter()
-        .map(|(key, value)| (key.clone(), fingerprint(key, value)))
+        .map(|(name, value)| (name.clone(), fingerprint(name, value)))
         .collect()
 }
 

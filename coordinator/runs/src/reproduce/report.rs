@@ -33,7 +33,6 @@ use dagmar_types::ids::{RunId, check_run_id};
 use dagmar_types::ignored_paths::IgnoredPaths;
 use dagmar_types::inherited_variables::GIT_CEILING;
 use dagmar_types::inputs::{ChangeKind, InputChange, StepInput};
-use dagmar_types::output::OutputKind;
 use dagmar_types::step_path::{format_step_path, wildcard_path};
 use inputs::InputAudit;
 use writes::{StepWrites, with_project_paths, written_files};
@@ -945,8 +944,8 @@ fn connections_of(steps: [&RecordedTask; 2]) -> SortedSet<&String> {
 }
 
 fn has_values(step: &RecordedTask) -> bool {
-    let mut keys = step.node.outputs.iter().map(|(key, _)| key);
-    keys.any(|key| !OutputKind::Scratch.matches(key)) || !step.node.metadata.metrics.is_empty()
+    let node = &step.node;
+    !node.outputs.is_empty() || !node.artifacts.is_empty() || !node.metadata.metrics.is_empty()
 }
 
 fn has_files(step: &RecordedTask) -> bool {

@@ -6,6 +6,7 @@
 
 use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::slice;
 use std::sync::Arc;
 
 use dagmar_api::no_such_step;
@@ -14,7 +15,7 @@ use dagmar_diff::recorded_run::RecordedRun;
 use dagmar_history::Archive;
 use dagmar_interpreter::retry::{
     AdoptedSteps, AdoptionError, Advice, OutdatedStep, PlanReason, RetryError, RetryPlan,
-    RetryPlanner, StoredResult, TaskAction, TaskPlan,
+    RetryPlanner, StoredContent, StoredResult, TaskAction, TaskPlan,
 };
 use dagmar_proto::v1;
 use dagmar_run_log::archive_format::ArchiveDecodeError;
@@ -22,14 +23,13 @@ use dagmar_run_log::retry::{AdoptSteps, TransferredSteps};
 use dagmar_run_log::{NodeStatus, RunRecord, RunStatus, Submission};
 use dagmar_storage::BlobSource;
 use dagmar_storage::references::{BlobUse, BlobUses, FindMissing, References};
-use dagmar_types::artifact::Artifact;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::{Code, Error, sanitize, shell_quote};
 use dagmar_types::formatting::{artifact_name, format_first_names};
 use dagmar_types::graph::Graph;
 use dagmar_types::ids::{Digest, RunId};
 use dagmar_types::metadata::StepAdoption;
-use dagmar_types::output::OutputId;
+use dagmar_types::scratch_files;
 use dagmar_types::step_path::{format_step_path, step_flags, wildcard_path};
 
 use super::changes::Findings;
@@ -313,7 +313,11 @@ pub fn follow_results(
     results: &[StoredResult],
 ) -> Result<(), Error> {
     for result in results {
-        references.value(&result.key, &result.value)?;
+        match &result.content {
+            StoredContent::Output(_, value) => references.value(value)?,
+            StoredContent::Artifact(artifact) => references.artifacts(slice::from_ref(artifact))?,
+            StoredContent::ScratchFiles(tree) => references.tree(tree.root)?,
+        }
     }
     Ok(())
 }
@@ -336,12 +340,14 @@ fn find_lost<'r>(
     // Many steps can return the same directory, so walk each distinct value only once.
     let mut verdicts = HashMap::new();
     for result in results {
-        let is_lost = match verdicts.entry((&result.key, result.value.raw_json())) {
+        let is_lost = match verdicts.entry(&result.content) {
             Entry::Occupied(verdict) => *verdict.get(),
             Entry::Vacant(verdict) => {
                 let mut is_lost = false;
                 let mut check = |used: BlobUse| is_lost |= missing.contains(&used.blob());
-                References::new(source, &mut check).value(&result.key, &result.value)?;
+                let mut references = References::new(source, &mut check);
+                follow_results(&mut references, slice::from_ref(result))?;
+                drop(references);
                 *verdict.insert(is_lost)
             }
         };
@@ -352,10 +358,11 @@ fn find_lost<'r>(
     Ok(lost)
 }
 
-fn result_name(StoredResult { key, value, .. }: &StoredResult) -> String {
-    match Artifact::from_output(key, value) {
-        Some(artifact) => artifact_name(&artifact),
-        None => OutputId::from_key(key).name.to_owned(),
+fn result_name(result: &StoredResult) -> String {
+    match &result.content {
+        StoredContent::Output(name, _) => name.to_string(),
+        StoredContent::Artifact(artifact) => artifact_name(artifact),
+        StoredContent::ScratchFiles(_) => scratch_files::DIRECTORY.to_owned(),
     }
 }
 

@@ -210,6 +210,7 @@ fn record_of(row: TimelineRow) -> NodeRecord {
         attempts: row.attempts,
         end_index: None,
         outputs: row.outputs,
+        artifacts: row.artifacts,
         metadata: row.metadata,
         exported: Vec::new(),
         frame_count: row.frame_count,
@@ -333,7 +334,7 @@ impl TaskStep<'_> {
                 .and_then(|attempt| attempt.parameter(name));
             given
                 .or(record.initial_value(name))
-                .is_some_and(|value| may_hold_data(name, value))
+                .is_some_and(may_hold_data)
         };
 
         let mut entries = vec![RunLogEntry::Node(step.clone())];

@@ -192,7 +192,7 @@ impl SchedulerState {
         let stop = run_error_of(&outcome.metadata).map(|error| StopReason::Error {
             reason: truncate_reason(&error).into(),
         });
-        self.record_outputs(worker, &outcome.outputs);
+        self.record_outputs(worker, &outcome);
         self.runs
             .get_mut(lease.run_index)
             .record_resident(lease.node, worker);

@@ -12,7 +12,7 @@ use dagmar_types::artifact::{self, Artifact};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::data::DataRef;
 use dagmar_types::ids::{Digest, LogIndex, WorkerNo};
-use dagmar_types::output::OutputValue;
+use dagmar_types::lease::Outcome;
 use dagmar_types::scope::Scope;
 use dagmar_types::value::Value;
 
@@ -42,17 +42,14 @@ struct LargeFile {
 
 impl SchedulerState {
     /// Records the large files that a worker produced.
-    pub(crate) fn record_outputs(&mut self, worker: WorkerNo, outputs: &[OutputValue]) {
+    pub(crate) fn record_outputs(&mut self, worker: WorkerNo, outcome: &Outcome) {
         if !self.has_several_workers() {
             return;
         }
         let mut files = Vec::new();
-        for OutputValue { key, value, .. } in outputs {
-            let file = match Artifact::from_output(key, value) {
-                Some(artifact) => large_artifact(&artifact),
-                None => large_data(value),
-            };
-            files.extend(file);
+        files.extend(outcome.artifacts.iter().filter_map(large_artifact));
+        for output in &outcome.outputs {
+            files.extend(large_data(&output.value));
         }
         self.record_holder(worker, &files, self.last_applied);
     }
@@ -166,7 +163,7 @@ fn large_inputs(run: &RunRow, row: u32) -> Vec<LargeFile> {
         for pattern in patterns {
             let mut remaining = FILES_READ_MAX;
             scope.artifacts_with_prefix(artifact::literal_prefix(pattern), &mut |file| {
-                files.extend(large_artifact(&file));
+                files.extend(large_artifact(file));
                 remaining -= 1;
                 remaining > 0
             });

@@ -131,6 +131,7 @@ pub fn outcome(fence: Fence, duration_us: u64) -> Outcome {
         started_at: START,
         duration: Span(duration_us),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: Default::default(),

@@ -328,6 +328,7 @@ fn outcome(fence: u64) -> Outcome {
         started_at: WallTime(0),
         duration: Span(1),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),

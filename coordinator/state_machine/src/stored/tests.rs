@@ -66,6 +66,7 @@ fn outcome(fence: u64, ending: TrialStatus) -> Outcome {
         started_at: WallTime(WALL.0 - 70_000),
         duration: Span(900),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),
@@ -762,10 +763,12 @@ fn outcomes() -> Vec<Outcome> {
     let mut full = outcome(7, TrialStatus::Failed(ExitReason::NotStarted(-2)));
     let value = Value::infer("[1, 2]");
     full.outputs.push(OutputValue {
-        key: "x".into(),
+        name: "x".into(),
         value,
         source: OutputSource::Variable,
     });
+    full.artifacts
+        .push(crate::tests::harness::artifact("model", "weights"));
     full.log = Some(LogRange {
         fence: Fence(7),
         segment: 1,
@@ -834,7 +837,7 @@ fn the_golden_batch_has_every_command() {
 fn a_batch_with_all_commands_matches_the_golden_file() {
     let mut bytes = Vec::new();
     encode_batch(&batch_with_all_commands(), &mut bytes);
-    let golden = dagmar_support::golden::frozen("batch-v11.bin", &bytes);
+    let golden = dagmar_support::golden::frozen("batch-v12.bin", &bytes);
     assert_eq!(decode_batch(&golden), Ok(batch_with_all_commands()));
 }
 
@@ -912,7 +915,7 @@ fn snapshot(state: &mut State) -> Vec<u8> {
 #[test]
 fn a_snapshot_matches_the_golden_file() {
     let bytes = snapshot(&mut busy_harness().state);
-    let golden = dagmar_support::golden::frozen("snapshot-v11.bin", &bytes);
+    let golden = dagmar_support::golden::frozen("snapshot-v12.bin", &bytes);
     let restored = State::restore([golden]).unwrap();
     assert_eq!(restored.check(), Ok(()));
     assert_eq!(
@@ -1112,8 +1115,8 @@ fn an_excessively_deep_view_is_refused() {
     use dagmar_types::scope::ValueView;
 
     let read = |depth: usize| {
-        // One link: a name, its rank, its value, and the view to its left.
-        let links = [1, 2, b'x', 0, 2, b'1'].repeat(depth);
+        // One link: the kind of its entry, a name, its value, its rank, and the view to its left.
+        let links = [1, 0, 2, b'x', 2, b'1', 0].repeat(depth);
         let head = [0, 0, 0, 0, 1].to_vec();
         let body = [head, links, vec![0; depth + 1]].concat();
         let mut chunk = Some(seal(EnvelopeKind::SnapshotChunk, LEVEL as u16, &body));

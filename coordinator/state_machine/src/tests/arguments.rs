@@ -1,10 +1,10 @@
 //! Tasks that name their inputs under `with`.
 
+use crate::tests::harness::{artifact, outcome};
 use dagmar_interpreter::retry::{ExternalChanges, GraphChanges, OutputNames};
 use dagmar_run_log::NodeRecord;
-use dagmar_types::artifact::ArtifactFile;
 use dagmar_types::graph::Graph;
-use dagmar_types::ids::Digest;
+use dagmar_types::lease::{Outcome, TrialStatus};
 
 use super::builder::{graph, map, task};
 use super::harness::Harness;
@@ -30,24 +30,15 @@ fn a_task_in_a_map_gets_its_arguments_and_the_artifact_that_its_item_names() {
     user.catalog.get.push("${city}.csv".to_owned());
     let mut harness = Harness::new(4);
     let run = harness.submit(&graph, &[("xs", r#"["a", "b"]"#)]);
-    let [a, b] = ["a.csv", "b.csv"].map(|path| {
-        let path = path.into();
-        let blob = Digest::of(b"x");
-        ArtifactFile {
-            path,
-            blob,
-            size: 1,
-            is_executable: false,
-            is_stored: true,
-        }
-        .to_output()
+    let [a, b] = ["a.csv", "b.csv"].map(|path| artifact(path, "x"));
+    harness.report(Outcome {
+        artifacts: vec![a, b.clone()],
+        ..outcome(
+            harness.fence("make"),
+            TrialStatus::Succeeded,
+            &[("other", "1")],
+        )
     });
-    let outputs = [
-        (&*a.key, a.value.raw_json()),
-        (&*b.key, b.value.raw_json()),
-        ("other", "1"),
-    ];
-    harness.succeed("make", &outputs);
 
     let start = &harness.running[&harness.fence("each.1.use")];
     let names: Vec<String> = start
@@ -66,7 +57,8 @@ fn a_task_in_a_map_gets_its_arguments_and_the_artifact_that_its_item_names() {
         .iter()
         .find(|record| &*record.path == "each.1.use")
         .unwrap();
-    assert_eq!(recorded_names(record), ["city", "file b.csv", "rate"]);
+    assert_eq!(recorded_names(record), ["city", "rate"]);
+    assert_eq!(record.attempts[0].artifacts, [b]);
 }
 
 #[test]

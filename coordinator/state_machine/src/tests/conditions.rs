@@ -5,12 +5,12 @@ use dagmar_scheduler::query::pending_approvals;
 use dagmar_state_types::reply::Reply;
 use dagmar_types::ids::{Fence, RunNo};
 use dagmar_types::lease::{ExitReason, TrialStatus};
-use dagmar_types::output::OutputKind;
 
 use super::builder::{Mode, Step, approval, composite, graph, map, stub, task};
 use super::harness::Harness;
 use super::random::records;
 use crate::command::Command;
+use crate::tests::harness::artifact;
 
 const PARAMETERS: &[(&str, &str)] = &[("xs", "[1, 2, 3]"), ("none", "[]"), ("no", "false")];
 
@@ -207,14 +207,14 @@ fn a_handler_gets_the_files_of_an_attempt_that_is_not_retried() {
     graph.tasks[0].retry_on = vec![75];
     let mut harness = Harness::new(1);
     harness.submit(&graph, PARAMETERS);
-    let file = OutputKind::File.key("report");
+    let file = |content| artifact("report", content);
     let exit = |code| TrialStatus::Failed(ExitReason::Code(code));
 
-    harness.finish(harness.fence("a"), exit(75), &[(&*file, "1")]);
-    assert_eq!(harness.input("a", &file), None);
+    harness.put("a", exit(75), file("1"));
+    assert_eq!(harness.artifacts("a"), []);
 
-    harness.finish(harness.fence("a"), exit(1), &[(&*file, "2")]);
-    assert_eq!(harness.input("h", &file).as_deref(), Some("2"));
+    harness.put("a", exit(1), file("2"));
+    assert_eq!(harness.artifacts("h"), [file("2")]);
 }
 
 #[test]

@@ -136,9 +136,9 @@ fn record_logs() -> Vec<u8> {
 }
 
 #[test]
-fn the_logs_of_level_11_give_the_recorded_states() {
+fn the_logs_of_level_12_give_the_recorded_states() {
     let logs: Vec<RecordedLog> = encoding::decode(&dagmar_support::golden::recorded(
-        "logs-level-11.bin",
+        "logs-level-12.bin",
         record_logs,
     ))
     .unwrap();
@@ -150,7 +150,7 @@ fn the_logs_of_level_11_give_the_recorded_states() {
         for (index, (entry, expected)) in (1..).zip(entries) {
             assert!(
                 apply(&mut state, &entry).0 == expected,
-                "entry {index} of {test} gives another state than it gave at level 11, so a resumed \
+                "entry {index} of {test} gives another state than it gave at level 12, so a resumed \
                  run could repeat finished steps. Keep the old behavior for this level, and add a \
                  new one"
             );

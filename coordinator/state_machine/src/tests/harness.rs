@@ -12,6 +12,7 @@ use dagmar_state_types::payload::{Payload, encode_parameters};
 use dagmar_state_types::reply::{Refusal, Reply};
 use dagmar_state_types::ruleset::Ruleset;
 use dagmar_types::artifact::PathPattern;
+use dagmar_types::artifact::{Artifact, ArtifactFile};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::data::{FileContent, FileLocation, TreeRef};
 use dagmar_types::error::Error;
@@ -370,7 +371,24 @@ impl Harness {
     }
 
     pub fn finish(&mut self, fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) {
-        let outcome = outcome(fence, ending, outputs);
+        self.report(outcome(fence, ending, outputs));
+    }
+
+    /// Ends a step that has stored one artifact.
+    pub fn put(&mut self, path: &str, ending: TrialStatus, artifact: Artifact) {
+        self.report(Outcome {
+            artifacts: vec![artifact],
+            ..outcome(self.fence(path), ending, &[])
+        });
+    }
+
+    /// The artifacts that a running step sees.
+    pub fn artifacts(&self, path: &str) -> Vec<Artifact> {
+        self.running[&self.fence(path)].scope.artifacts()
+    }
+
+    pub fn report(&mut self, outcome: Outcome) {
+        let fence = outcome.fence;
         self.running.remove(&fence);
         let lease = self.state.leases.get(fence);
         let worker = lease.map_or(WORKER, |lease| self.state.workers.id(lease.worker));
@@ -692,7 +710,7 @@ pub fn hello(worker: WorkerId, incarnation: u64, cpus: u32) -> WorkerHello {
 
 pub fn outcome(fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) -> Outcome {
     let output = |(name, value): &(&str, &str)| OutputValue {
-        key: name.trim_start_matches('~').into(),
+        name: name.trim_start_matches('~').into(),
         value: Value::infer(value),
         // A leading tilde stands for an exported variable.
         source: if name.starts_with('~') {
@@ -707,11 +725,22 @@ pub fn outcome(fence: Fence, ending: TrialStatus, outputs: &[(&str, &str)]) -> O
         started_at: WallTime(1_700_000_000_000_000),
         duration: Span(100),
         outputs: outputs.iter().map(output).collect(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),
         usage: None,
     }
+}
+
+pub fn artifact(path: &str, content: &str) -> Artifact {
+    Artifact::File(ArtifactFile {
+        path: path.into(),
+        blob: dagmar_types::ids::Digest::of(content.as_bytes()),
+        size: content.len() as u64,
+        is_executable: false,
+        is_stored: true,
+    })
 }
 
 pub fn status_symbol(status: NodeStatus) -> char {

@@ -1,6 +1,7 @@
 //! Data locality: steps go to the worker that has the most bytes of their inputs.
 
 use dagmar_scheduler::query::WaitReason;
+use dagmar_types::artifact::Artifact;
 use dagmar_types::artifact::ArtifactFile;
 use dagmar_types::ids::{Digest, RunNo, WorkerId};
 use dagmar_types::lease::TrialStatus;
@@ -41,7 +42,7 @@ fn setup(size: u64) -> (Harness, RunNo) {
     harness.succeed("hold", &[]);
     let fence = harness.fence("make");
     let mut produced = outcome(fence, TrialStatus::Succeeded, &[]);
-    produced.outputs.push(file.to_output());
+    produced.artifacts.push(Artifact::File(file));
     harness.running.remove(&fence);
     harness.apply(vec![Command::Outcomes {
         worker: OTHER_WORKER,

@@ -3,15 +3,16 @@
 use dagmar_interpreter::retry::RetryError;
 use dagmar_run_log::retry::RetrySelection;
 use dagmar_run_log::{RunLogEntry, RunStatus};
-use dagmar_types::artifact::ArtifactFile;
 use dagmar_types::data::{DataRef, TreeRef};
 use dagmar_types::ids::{Digest, RunNo};
+use dagmar_types::lease::TrialStatus;
 
 use super::builder::{Step, graph, map, task};
 use super::harness::Harness;
 use super::random::records;
 use super::retry::retried_with;
 use crate::command::Command;
+use crate::tests::harness::{artifact, outcome};
 
 const RUN: RunNo = RunNo(1);
 const PARAMETERS: &[(&str, &str)] = &[("xs", "[7, 8, 9]"), ("object", "{}")];
@@ -126,22 +127,11 @@ fn later_steps_see_only_the_successful_items() {
     ];
     let mut harness = start(&steps);
     for item in 0..3 {
-        let path = item.to_string().into();
-        let blob = Digest::of(b"");
-        let file = ArtifactFile {
-            path,
-            blob,
-            size: 0,
-            is_executable: false,
-            is_stored: true,
-        };
-        let file = file.to_output();
         let value = item.to_string();
-        let key = format!("~{}", file.key);
-        harness.succeed(
-            &format!("m.{item}.s"),
-            &[("y", &value), (&key, file.value.raw_json())],
-        );
+        let fence = harness.fence(&format!("m.{item}.s"));
+        let mut ended = outcome(fence, TrialStatus::Succeeded, &[("y", &value)]);
+        ended.artifacts.push(artifact(&value, ""));
+        harness.report(ended);
     }
 
     harness.fail("m.1.t");

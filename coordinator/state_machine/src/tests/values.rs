@@ -1,6 +1,7 @@
 //! Visibility of values.
 
-use dagmar_types::artifact::{Artifact, ArtifactFile, ArtifactTree};
+use crate::tests::harness::{artifact, outcome};
+use dagmar_types::artifact::{Artifact, ArtifactTree};
 use dagmar_types::data::TreeRef;
 use dagmar_types::ids::Digest;
 use dagmar_types::large_value;
@@ -62,30 +63,37 @@ fn a_failed_step_passes_on_the_files_of_its_last_attempt() {
     ];
     let mut harness = Harness::new(1);
     harness.submit(&graph(&steps), &[]);
-    let file = |content: &str| ArtifactFile {
-        path: "report".into(),
-        blob: Digest::of(content.as_bytes()),
-        size: content.len() as u64,
-        is_executable: false,
-        is_stored: true,
-    };
-
-    let files =
-        |harness: &Harness, path: &str| harness.running[&harness.fence(path)].scope.artifacts();
+    let file = |content| artifact("report", content);
     for content in ["first", "second"] {
-        assert_eq!(files(&harness, "a"), [], "a retry has the same inputs");
-        let output = file(content).to_output();
-        let failed = TrialStatus::Failed(ExitReason::Code(1));
-        harness.finish(
-            harness.fence("a"),
-            failed,
-            &[(&output.key, output.value.raw_json())],
-        );
+        assert_eq!(harness.artifacts("a"), [], "a retry has the same inputs");
+        harness.put("a", TrialStatus::Failed(ExitReason::Code(1)), file(content));
     }
 
-    assert_eq!(files(&harness, "h"), [Artifact::File(file("second"))]);
+    assert_eq!(harness.artifacts("h"), [file("second")]);
     harness.succeed("h", &[]);
-    assert_eq!(files(&harness, "last"), [Artifact::File(file("second"))]);
+    assert_eq!(harness.artifacts("last"), [file("second")]);
+}
+
+#[test]
+fn the_last_item_and_then_the_reducer_replace_an_artifact() {
+    let each = map("m", "xs", &[task("s")]).with_reducer();
+    let mut harness = Harness::new(4);
+    harness.submit(
+        &graph(&[each.next("after"), task("after")]),
+        &[("xs", "[1, 2, 3]")],
+    );
+    for path in ["m.2.s", "m.0.s", "m.1.s"] {
+        let mut ended = outcome(harness.fence(path), TrialStatus::Succeeded, &[("y", "1")]);
+        ended.artifacts = vec![artifact("best", path), artifact("log", path)];
+        harness.report(ended);
+    }
+    let last_log = artifact("log", "m.2.s");
+    let seen = harness.artifacts("m.all.reducer");
+    assert_eq!(seen, [artifact("best", "m.2.s"), last_log.clone()]);
+
+    let reduced = artifact("best", "reduced");
+    harness.put("m.all.reducer", TrialStatus::Succeeded, reduced.clone());
+    assert_eq!(harness.artifacts("after"), [last_log, reduced]);
 }
 
 #[test]
@@ -102,16 +110,13 @@ fn trees_of_a_map_keep_the_order_of_their_items_and_steps() {
             files: 2,
             size: 2,
         };
-        let output = ArtifactTree {
+        let stored = ArtifactTree {
             base: "out".into(),
             tree,
+            paths: hash,
             is_stored: true,
-        }
-        .to_output(hash);
-        harness.succeed(
-            path,
-            &[(&format!("~{}", output.key), output.value.raw_json())],
-        );
+        };
+        harness.put(path, TrialStatus::Succeeded, Artifact::Tree(stored));
     }
 
     let seen = harness.running[&harness.fence("after")].scope.artifacts();

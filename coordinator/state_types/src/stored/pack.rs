@@ -11,7 +11,7 @@ use std::sync::Arc;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::envelope::{self, EnvelopeError, EnvelopeKind};
 use dagmar_types::ids::Digest;
-use dagmar_types::scope::ValueView;
+use dagmar_types::scope::{FileEntry, ScopeEntry, ValueView};
 use dagmar_types::value::Value;
 
 use super::envelopes::open_at_level;
@@ -349,8 +349,7 @@ const FIRST_KNOWN_VIEW_TAG: u64 = 2;
 
 impl Pack for ValueView {
     fn pack(&self, writer: &mut Writer<'_>) {
-        let (Some(identity), Some((name, rank, value, left, right))) =
-            (self.identity(), self.parts())
+        let (Some(identity), Some((entry, rank, left, right))) = (self.identity(), self.parts())
         else {
             return writer.varint(EMPTY_VIEW_TAG);
         };
@@ -360,9 +359,8 @@ impl Pack for ValueView {
             return writer.varint(FIRST_KNOWN_VIEW_TAG + id);
         }
         writer.varint(NEW_VIEW_TAG);
-        writer.text(name);
+        entry.pack(writer);
         writer.varint(u64::from(rank));
-        writer.text(value.raw_json());
         left.pack(writer);
         right.pack(writer);
         // Numbered after its children, which is the order in which the reader builds them.
@@ -383,12 +381,11 @@ fn unpack_view(reader: &mut Reader<'_>, levels_left: u32) -> Result<ValueView, R
             let levels_left = levels_left
                 .checked_sub(1)
                 .ok_or(RestoreError::Malformed("a view that is nested too deeply"))?;
-            let name = reader.text()?;
+            let entry = ScopeEntry::unpack(reader)?;
             let rank = reader.varint_as()?;
-            let value = Value::unpack(reader)?;
             let left = unpack_view(reader, levels_left)?;
             let right = unpack_view(reader, levels_left)?;
-            let view = ValueView::from_parts(name, rank, value, left, right);
+            let view = ValueView::from_parts(entry, rank, left, right);
             reader.views.push(view.clone());
             Ok(view)
         }
@@ -396,6 +393,30 @@ fn unpack_view(reader: &mut Reader<'_>, levels_left: u32) -> Result<ValueView, R
             let id = tag - FIRST_KNOWN_VIEW_TAG;
             let view = reader.views.get(id as usize).cloned();
             view.ok_or(RestoreError::Malformed("a reference to an undefined view"))
+        }
+    }
+}
+
+impl Pack for ScopeEntry {
+    fn pack(&self, writer: &mut Writer<'_>) {
+        match self {
+            ScopeEntry::Value(name, value) => {
+                writer.varint(0);
+                name.pack(writer);
+                value.pack(writer);
+            }
+            ScopeEntry::File(file) => {
+                writer.varint(1);
+                file.pack(writer);
+            }
+        }
+    }
+
+    fn unpack(reader: &mut Reader<'_>) -> Result<Self, RestoreError> {
+        match reader.varint()? {
+            0 => Ok(ScopeEntry::Value(reader.text()?, Value::unpack(reader)?)),
+            1 => Ok(FileEntry::unpack(reader)?.into()),
+            _ => Err(RestoreError::Malformed("an unknown entry of a view")),
         }
     }
 }

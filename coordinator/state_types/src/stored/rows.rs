@@ -5,6 +5,7 @@ use std::sync::Arc;
 use dagmar_results::{RegistryRefusal, ResultRegistry};
 use dagmar_run_log::delivery::DeliveryLedger;
 use dagmar_run_log::{ApprovalDecision, AttemptStatus, NodeCounts, NodeStatus, RunStatus};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::graph::{ExecutionGuarantees, Placement, Resources};
 use dagmar_types::lease::{CallFailure, CallKey, CallOutcome, ExitReason, LogRange, NamedValue};
 use dagmar_types::member::MemberName;
@@ -12,6 +13,7 @@ use dagmar_types::metadata::StepMetadata;
 use dagmar_types::namespace::{Namespace, NamespaceSet};
 use dagmar_types::output::{OutputSource, OutputValue};
 use dagmar_types::pool::{PoolId, Rate};
+use dagmar_types::scope::FileEntry;
 use dagmar_types::scope::Scope;
 use dagmar_types::usage::{Enforcement, ResourceUsage};
 
@@ -71,8 +73,12 @@ fields!(ResourceUsage {
     requested_cpu_millis,
     requested_memory
 });
-fields!(OutputValue { key, value, source });
-encoded!(StepMetadata);
+fields!(OutputValue {
+    name,
+    value,
+    source
+});
+encoded!(Artifact, FileEntry, StepMetadata);
 fields!(LogRange { fence, segment, offset, length, dropped_bytes; derived: worker });
 fields!(Resources { cpu_millis });
 fields!(Placement {

@@ -12,7 +12,6 @@ use dagmar_types::graph::{
     Composite, CompositeMode, Graph, NestedStep, NodeKind, STREAMS_PER_PRODUCER_MAX,
 };
 use dagmar_types::ids::{NodeNo, SectionNo};
-use dagmar_types::output::OutputKind;
 use thiserror::Error;
 
 use super::LocatedStep;
@@ -225,9 +224,7 @@ impl StreamChecker<'_> {
         let nested = self.graph.steps_within(section.kind(owner));
         let stores_artifacts =
             has_put(section.kind(owner)) || nested.iter().any(|step| has_put(step.kind));
-        if stores_artifacts
-            && let Some(step) = self.graph.reader_of(&self.body, &OutputKind::File.key("*"))
-        {
+        if stores_artifacts && let Some(step) = self.graph.reader_of_artifacts(&self.body) {
             return Err(Refusal::ReadsArtifacts {
                 step: sanitize(step),
                 owner: sanitize(section.name(owner)),

@@ -208,6 +208,7 @@ fn node(path: &str, status: NodeStatus) -> RunLogEntry {
         attempts: Vec::new(),
         end_index: None,
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         exported: Vec::new(),
         frame_count: 0,

@@ -14,7 +14,9 @@ use dagmar_api::{RunLog, RunService, list_runs, no_such_attempt, no_such_step};
 use dagmar_compiler::{CompiledPipeline, PipelineSource};
 use dagmar_run_log::run_filter::ListRunsQuery;
 use dagmar_run_log::{RunLogEntry, RunSummary, unfold};
+use dagmar_types::artifact::Artifact;
 use dagmar_types::collections::SortedMap;
+use dagmar_types::context::ArtifactRecord;
 use dagmar_types::context::{PrecedingSteps, RunContext};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{
@@ -22,7 +24,6 @@ use dagmar_types::graph::{
     StepArgument, Task, TaskCommand,
 };
 use dagmar_types::ids::{Digest, NodeNo, RunId, TaskNo};
-use dagmar_types::output::OutputKind;
 use dagmar_types::parameter;
 use dagmar_types::step_path::format_step_path;
 use dagmar_types::value::Value;
@@ -151,6 +152,7 @@ impl SubmissionBuilder<'_> {
         }
 
         let context = RunContext {
+            given_artifacts: step.given_artifacts(),
             preceding_steps: step.preceding_steps,
             is_single_step: true,
             // A retry must not compile the whole pipeline in place of this step.
@@ -182,7 +184,7 @@ impl SubmissionBuilder<'_> {
         };
         // A step whose placeholders cannot be filled in will fail before it gets any files.
         if let Ok(bound) = Arc::new(step.graph.tasks[0].clone()).bind(&find) {
-            worker.check_step_inputs(&bound.task, &step.parameters, from)?;
+            worker.check_step_inputs(&bound.task, &step.artifacts, from)?;
         }
         Ok(())
     }
@@ -198,7 +200,7 @@ pub struct StepInputs {
     overrides: Vec<Arc<str>>,
     /// The snapshot of the project that the step had.
     pub snapshot: Option<Digest>,
-    artifacts: Values,
+    artifacts: Vec<Artifact>,
     failures: Failures,
 }
 
@@ -238,9 +240,9 @@ impl StepInputs {
         let snapshot = step.code_snapshot(&record.context, attempt);
         let recorded = under_scope_names(&graph, path, &chosen.parameters);
         let overrides = recorded.iter().map(|(name, _)| name.clone()).collect();
-        let merged = record.initial_parameters.iter().cloned().chain(recorded);
-        // Artifacts are recorded among the parameters, under names of their own kind.
-        let (artifacts, values) = merged.partition(|(name, _)| OutputKind::File.matches(name));
+        let values = [&record.initial_parameters[..], &recorded].concat();
+        let mut artifacts = record.context.initial_artifacts();
+        artifacts.extend_from_slice(&chosen.artifacts);
         Ok(StepInputs {
             values,
             overrides,
@@ -279,6 +281,7 @@ fn under_scope_names(graph: &Graph, path: &str, recorded: &[(Arc<str>, Value)]) 
 pub struct SingleStep {
     pub graph: Graph,
     pub parameters: Values,
+    artifacts: Vec<Artifact>,
     pub preceding_steps: Option<PrecedingSteps>,
 }
 
@@ -306,7 +309,6 @@ impl SingleStep {
             );
         }
 
-        parameters.extend(inputs.artifacts);
         let (section, node) = location.node;
         let mut root = SectionBuilder::default();
         let is_head = true;
@@ -338,8 +340,14 @@ impl SingleStep {
         Ok(SingleStep {
             graph: graph.finish(),
             parameters: parameters.into_iter().collect(),
+            artifacts: inputs.artifacts,
             preceding_steps: inputs.failures.preceding(pipeline, section, node),
         })
+    }
+
+    /// The artifacts of the step, for the context of its run.
+    pub fn given_artifacts(&self) -> Vec<ArtifactRecord> {
+        self.artifacts.iter().map(Into::into).collect()
     }
 
     pub fn task(&mut self) -> &mut Task {

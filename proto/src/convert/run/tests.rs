@@ -4,10 +4,10 @@ use dagmar_run_log::run_filter::{ListRunsQuery, RunPage};
 use dagmar_run_log::timeline::TimelineRow;
 use dagmar_run_log::watch::{AttemptEnd, RunChange, RunProgress, StepChange, StepProgress};
 use dagmar_run_log::{AttemptStatus, FrameRecord, NodeCounts, NodeStatus, RunStatus};
+use dagmar_types::artifact::{Artifact, ArtifactFile};
 use dagmar_types::context::RunContext;
 use dagmar_types::ids::{Digest, Fence, LogIndex, RequestId};
 use dagmar_types::lease::{ExitReason, LogRange};
-use dagmar_types::output::{OutputId, OutputKind};
 use dagmar_types::time::{Span, WallTime};
 use dagmar_types::value::Value;
 
@@ -40,6 +40,16 @@ fn record() -> RunRecord {
     }
 }
 
+fn artifact(path: &str) -> Artifact {
+    Artifact::File(ArtifactFile {
+        path: path.into(),
+        blob: dagmar_types::ids::Digest::of(path.as_bytes()),
+        size: 1,
+        is_executable: true,
+        is_stored: true,
+    })
+}
+
 fn node(reason: ExitReason) -> NodeRecord {
     let attempt = AttemptRecord {
         number: 1,
@@ -64,6 +74,7 @@ fn node(reason: ExitReason) -> NodeRecord {
             requested_memory: 4,
         }),
         parameters: vec![("x".into(), Value::text("1"))],
+        artifacts: vec![artifact("data")],
         grant_index: LogIndex(4),
         record_index: LogIndex(5),
         ranks: Vec::new(),
@@ -75,6 +86,7 @@ fn node(reason: ExitReason) -> NodeRecord {
         attempts: vec![attempt],
         end_index: Some(LogIndex(0)),
         outputs: vec![("y".into(), Value::infer("true"))],
+        artifacts: vec![artifact("model")],
         metadata: Default::default(),
         exported: vec!["y".into()],
         frame_count: 0,
@@ -274,28 +286,11 @@ fn a_submission_round_trips_sorted_and_an_invalid_one_is_rejected() {
 }
 
 #[test]
-fn the_kind_of_a_value_is_a_field_and_never_read_from_its_name() {
-    let file = named_value(&OutputKind::File.key("out.csv"), &Value::text("x"));
+fn an_artifact_outside_the_directory_of_its_step_is_refused() {
+    let mut message = v1::NodeRecord::from(&node(ExitReason::Code(1)));
+    message.artifacts[0].path = "../model".into();
     assert_eq!(
-        (file.kind(), file.name.as_str()),
-        (v1::OutputKind::File, "out.csv")
+        NodeRecord::try_from(message),
+        Err(MalformedMessage("artifact"))
     );
-
-    let decoded = |kind: i32, name: &str| {
-        let value = v1::NamedValue {
-            kind,
-            name: name.to_owned(),
-            ..file.clone()
-        };
-        values_from_wire(vec![value])
-            .map(|values| OutputId::from_key(&values[0].0).kind)
-            .ok()
-    };
-
-    assert_eq!(decoded(file.kind, "out.csv"), Some(OutputKind::File));
-    assert_eq!(
-        decoded(0, &OutputKind::File.key("out.csv")),
-        Some(OutputKind::Parameter)
-    );
-    assert_eq!(decoded(99, "x"), None);
 }

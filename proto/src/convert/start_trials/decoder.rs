@@ -14,18 +14,18 @@ use dagmar_types::graph::{ParameterKinds, Task, decode_kinds, decode_task};
 use dagmar_types::ids::{Digest, Fence, LogIndex, NodeNo, RunId, RunNo};
 use dagmar_types::lease::{MapNames, Occurrence, PrecedingResults, Reuse, StartTrial, TrialName};
 use dagmar_types::namespace::Namespace;
-use dagmar_types::scope::{Rank, Scope, ValueView};
+use dagmar_types::scope::{FileEntry, Scope, ScopeEntry, ValueView};
 use dagmar_types::time::{Span, WallTime};
-use dagmar_types::value::Value;
 use prost::Message;
 
 use super::NAME_SEPARATOR;
 use crate::convert::MalformedMessage;
 use crate::convert::fields::WireField;
 use crate::convert::payload::{PayloadError, parse_value};
-use crate::convert::scalars::{digest, output_key, required};
+use crate::convert::scalars::{digest, required};
 use crate::convert::step_requests::added_work_from_wire;
 use crate::v1;
+use crate::v1::scope_entry::Content;
 use crate::v1::start_entry::Entry;
 
 /// A stream may define this many numbers of each kind.
@@ -86,9 +86,7 @@ impl StartDecoder {
         for entry in message.entries {
             match required(entry.entry, "start entry")? {
                 Entry::Part(part) => self.parts.extend(part),
-                Entry::Value(ranked) => {
-                    self.add_value(required(ranked.value, "value")?, ranked.rank);
-                }
+                Entry::ScopeEntry(entry) => self.add_entry(entry),
                 Entry::Task(definition) => {
                     let number = definition.number;
                     let task = self.decode_definition(definition);
@@ -135,11 +133,11 @@ impl StartDecoder {
         })
     }
 
-    fn add_value(&mut self, value: v1::NamedValue, rank: Rank) {
+    fn add_entry(&mut self, message: v1::ScopeEntry) {
         let parts = take(&mut self.parts);
         if let Ok(values) = &self.values {
-            self.values =
-                decode_value(value, parts).map(|(key, value)| values.with(&key, rank, value));
+            let rank = message.rank;
+            self.values = decode_entry(message, parts).map(|entry| values.with_entry(entry, rank));
         }
     }
 
@@ -204,14 +202,10 @@ impl StartDecoder {
     }
 
     fn decode_scope(&mut self, message: v1::Scope) -> Result<Scope, PayloadError> {
-        let has_all_ranks = message.ranks.len() == message.values.len();
-        for (value, rank) in message.values.into_iter().zip(message.ranks) {
-            self.add_value(value, rank);
+        for entry in message.entries {
+            self.add_entry(entry);
         }
         let overlay = replace(&mut self.values, Ok(ValueView::default()))?;
-        if !has_all_ranks {
-            return Err(MalformedMessage("ranks").into());
-        }
 
         let base = match message.base {
             Some(number) => Some(look_up(&self.scopes, number)?),
@@ -222,15 +216,21 @@ impl StartDecoder {
 }
 
 /// The text of a long value is in `parts`.
-fn decode_value(
-    mut value: v1::NamedValue,
-    parts: Vec<u8>,
-) -> Result<(Arc<str>, Value), PayloadError> {
-    if !parts.is_empty() {
-        value.json = String::from_utf8(parts).map_err(|_| MalformedMessage("json"))?;
-    }
-    let key = output_key(value.kind, &value.name)?;
-    Ok((key, parse_value(&value.name, &value.json)?))
+fn decode_entry(message: v1::ScopeEntry, parts: Vec<u8>) -> Result<ScopeEntry, PayloadError> {
+    Ok(match required(message.content, "scope entry")? {
+        Content::Value(mut named) => {
+            if !parts.is_empty() {
+                named.json = String::from_utf8(parts).map_err(|_| MalformedMessage("json"))?;
+            }
+            let value = parse_value(&named.name, &named.json)?;
+            ScopeEntry::Value(named.name.into(), value)
+        }
+        Content::Artifact(record) => ScopeEntry::from(FileEntry::Artifact {
+            artifact: WireField::from_wire(record)?,
+            position: message.position,
+        }),
+        Content::ChangedFiles(files) => FileEntry::Changed(WireField::from_wire(files)?).into(),
+    })
 }
 
 fn decode_reuse(mode: i32, trace: Option<Digest>) -> Reuse {

@@ -15,7 +15,7 @@ use dagmar_types::graph::{Task, encode_kinds, encode_task};
 use dagmar_types::ids::{Digest, RunNo};
 use dagmar_types::large_value;
 use dagmar_types::lease::{Reuse, StartTrial};
-use dagmar_types::scope::{Rank, Scope, ValueView};
+use dagmar_types::scope::{FileEntry, Rank, Scope, ScopeEntry, ValueView};
 use dagmar_types::value::Value;
 use prost::Message;
 
@@ -25,6 +25,7 @@ use crate::convert::fields::WireField;
 use crate::convert::scalars::named_value;
 use crate::convert::step_requests::added_work_to_wire;
 use crate::v1;
+use crate::v1::scope_entry::Content;
 use crate::v1::start_entry::Entry;
 
 /// A message ends once it has this size, and anything longer is split.
@@ -137,7 +138,7 @@ impl StartEncoder {
                 && self.scopes.find(scope).is_none()
                 && visited.insert(Arc::as_ptr(scope))
             {
-                scope.overlay.for_each(&mut |name, _, value| {
+                scope.overlay.for_each_value(&mut |name, _, value| {
                     if large_value::is_long(value) && !is_item(name) {
                         found.push(LongValue {
                             trial,
@@ -215,13 +216,16 @@ impl StartEncoder {
 
     /// A view is a binary tree. This puts its root and its subtrees at the front of the queue.
     fn split_values(&mut self, view: &ValueView, owner: Owner) {
-        let Some((name, rank, value, left, right)) = view.parts() else {
+        let Some((entry, rank, left, right)) = view.parts() else {
             return;
         };
         for view in [right.clone(), left.clone()] {
             self.queue.push_front(Pending::Values { view, owner });
         }
 
+        let ScopeEntry::Value(name, value) = entry else {
+            return self.queue.push_front(pending_entry(entry, rank));
+        };
         let replacement = self.replacements.iter().find(|replacement| {
             owner == Owner::Run(replacement.run)
                 && replacement.name == *name
@@ -309,10 +313,7 @@ impl StartEncoder {
             ..v1::Scope::default()
         };
         if self.is_for_file || room_after(view, PART_BYTES).is_some() {
-            view.for_each(&mut |name, rank, value| {
-                scope.values.push(named_value(name, value));
-                scope.ranks.push(rank);
-            });
+            view.for_each_entry(&mut |entry, rank| scope.entries.push(entry_to_wire(entry, rank)));
         } else {
             let view = view.clone();
             self.queue.push_back(Pending::Values { view, owner });
@@ -321,18 +322,38 @@ impl StartEncoder {
     }
 }
 
-/// Subtracts the size of a view's names and values from `room`. Returns None if they do not fit.
+/// Subtracts the size of a view's entries from `room`. Returns None if they do not fit.
 fn room_after(view: &ValueView, room: usize) -> Option<usize> {
-    let Some((name, _, value, left, right)) = view.parts() else {
+    let Some((entry, _, left, right)) = view.parts() else {
         return Some(room);
     };
-    let room = room.checked_sub(name.len() + value.raw_json().len())?;
+    let room = room.checked_sub(entry.bytes())?;
     room_after(right, room_after(left, room)?)
 }
 
-fn value_entry(name: &str, rank: Rank, value: &Value) -> Pending {
-    let value = Some(named_value(name, value));
-    Pending::Entry(Box::new(Entry::Value(v1::RankedValue { value, rank })))
+fn value_entry(name: &Arc<str>, rank: Rank, value: &Value) -> Pending {
+    pending_entry(&ScopeEntry::Value(name.clone(), value.clone()), rank)
+}
+
+fn pending_entry(entry: &ScopeEntry, rank: Rank) -> Pending {
+    Pending::Entry(Box::new(Entry::ScopeEntry(entry_to_wire(entry, rank))))
+}
+
+fn entry_to_wire(entry: &ScopeEntry, rank: Rank) -> v1::ScopeEntry {
+    let (content, position) = match entry {
+        ScopeEntry::Value(name, value) => (Content::Value(named_value(name, value)), Vec::new()),
+        ScopeEntry::File(file) => match &**file {
+            FileEntry::Artifact { artifact, position } => {
+                (Content::Artifact(artifact.to_wire()), position.clone())
+            }
+            FileEntry::Changed(files) => (Content::ChangedFiles(files.to_wire()), Vec::new()),
+        },
+    };
+    v1::ScopeEntry {
+        content: Some(content),
+        rank,
+        position,
+    }
 }
 
 fn trial_to_wire(start: &StartTrial, task_number: u32, scope: v1::Scope) -> v1::StartTrial {

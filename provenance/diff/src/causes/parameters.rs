@@ -8,7 +8,6 @@ use dagmar_proto::v1::CauseKind;
 use dagmar_run_log::NodeRecord;
 use dagmar_run_log::definition_changes::DefinitionChange;
 use dagmar_storage::tree::{Entry, Tree};
-use dagmar_types::artifact_listing::artifacts_in;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::data::{self, DataRef, display_path};
 use dagmar_types::error::Error;
@@ -213,7 +212,7 @@ impl Search<'_> {
         };
         let [old, new] = [left, right].map(|attempt| {
             let mut inputs = InputList::default();
-            for artifact in artifacts_in(&attempt.parameters) {
+            for artifact in &attempt.artifacts {
                 let hash = format!("{:.12}", artifact.hash());
                 inputs.observe(StepInput::Artifact(artifact.path().to_owned()), hash);
             }

@@ -41,7 +41,6 @@ use dagmar_run_log::{FrameRecord, NodeRecord, RunLogEntry, RunRecord};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::Trace;
 use dagmar_storage::tree::{self, Entry, Tree};
-use dagmar_types::artifact_listing::artifacts_in;
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{Composite, Graph};
 use dagmar_types::ids::{Digest, RunId};
@@ -231,7 +230,7 @@ impl<'a> RecordedRun<'a> {
 
     /// What a step has `put`, relative to its working directory.
     fn artifacts(&self, step: &NodeRecord) -> Result<Vec<Entry>, Error> {
-        let artifacts = artifacts_in(&step.outputs);
+        let artifacts = &step.artifacts;
         if artifacts.is_empty() {
             return Ok(Vec::new());
         }

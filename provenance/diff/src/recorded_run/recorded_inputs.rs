@@ -17,7 +17,6 @@ use dagmar_types::context::CodeIdentity;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{Graph, SecretSource, StepArgument};
 use dagmar_types::ids::Digest;
-use dagmar_types::output::OutputKind;
 use dagmar_types::value::Value;
 
 /// Recognizes credential files: well-known ones, and those from which pipelines take secrets.
@@ -110,9 +109,6 @@ pub fn given_values(
         .flat_map(|attempt| &attempt.parameters);
     let mut given = SortedMap::new();
     for (name, value) in initial.iter().chain(recorded) {
-        if !OutputKind::Parameter.matches(name) {
-            continue;
-        }
         let source = match task.and_then(|task| task.argument(name)) {
             Some(StepArgument::Value { .. }) => continue,
             Some(StepArgument::Parameter { from, .. }) => from.as_str().into(),

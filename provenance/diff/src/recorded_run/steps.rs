@@ -12,7 +12,6 @@ use dagmar_api::RunLogEntries;
 use dagmar_run_log::{FrameRecord, NodeRecord, RunLogEntry, unfold};
 use dagmar_types::error::Error;
 use dagmar_types::graph::{Composite, Graph};
-use dagmar_types::output::OutputKind;
 
 pub const STEPS_IN_MEMORY_MAX: usize = 250_000;
 /// The paths of those steps. Unlike in a graph, they repeat for each item of a map.
@@ -109,10 +108,8 @@ impl Steps {
         let by_parameter = self.by_parameter.get_or_init(|| {
             let mut by_parameter = HashMap::<_, Vec<usize>>::new();
             for (index, step) in self.all.iter().enumerate() {
-                for (key, _) in &step.outputs {
-                    if OutputKind::Parameter.matches(key) {
-                        by_parameter.entry(key.clone()).or_default().push(index);
-                    }
+                for (name, _) in &step.outputs {
+                    by_parameter.entry(name.clone()).or_default().push(index);
                 }
             }
             by_parameter

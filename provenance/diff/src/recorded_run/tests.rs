@@ -7,6 +7,7 @@ use dagmar_history::Archive;
 use dagmar_history::store::directory::ArchiveDirectory;
 use dagmar_run_log::{NodeStatus, RepeatedFrames, RunLogEntry};
 use dagmar_storage::NoBlobs;
+use dagmar_types::artifact::Artifact;
 use dagmar_types::artifact::ArtifactFile;
 use dagmar_types::limits::FOLDED_FRAMES_MAX;
 
@@ -35,9 +36,8 @@ fn reused(path: &str) -> NodeRecord {
         is_executable: false,
         is_stored: true,
     };
-    let output = file.to_output();
     NodeRecord {
-        outputs: vec![(output.key, output.value)],
+        artifacts: vec![Artifact::File(file)],
         ..node(path, NodeStatus::Succeeded)
     }
 }

@@ -67,7 +67,8 @@ pub(super) fn read(run: &RecordedRun<'_>) -> Result<WriteIndex, Error> {
     run.for_each_step(|step| {
         // The outputs of a composite repeat those of its steps.
         let is_composite = step.frame_count > 0;
-        if !is_composite && (step.metadata.trace.is_some() || !step.outputs.is_empty()) {
+        let has_results = !step.outputs.is_empty() || !step.artifacts.is_empty();
+        if !is_composite && (step.metadata.trace.is_some() || has_results) {
             let trace = run.trace(step)?.unwrap_or_default();
             index.add_traced(run, step, &trace)?;
             index.add_artifacts(run, step, tasks.get(&step.path))?;

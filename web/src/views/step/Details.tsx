@@ -27,9 +27,9 @@ export function Details({ step }: { step: Step }) {
         <div class="stack">
           <Definition step={step} />
           {cache?.reasons && <CacheReasons reasons={cache.reasons} />}
-          {!hasOutputsTab && outputs.length > 0 && (
+          {!hasOutputsTab && (outputs.length > 0 || row?.artifacts) && (
             <Card title="Outputs">
-              <Values values={outputs} />
+              <Values values={outputs} artifacts={row?.artifacts} />
             </Card>
           )}
         </div>

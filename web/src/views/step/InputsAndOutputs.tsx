@@ -9,7 +9,7 @@ import { Value } from "@/components/Values";
 import { classes } from "@/lib/classes";
 import { formatCount, plural } from "@/lib/format";
 import { urls } from "@/lib/router";
-import { describeFile, visibleMetrics, visibleOutputs, visibleValues } from "@/lib/values";
+import { describeArtifact, visibleMetrics, visibleOutputs, visibleValues } from "@/lib/values";
 import { describeSize, lineageUrl, parseReference } from "@/views/lineage/items";
 import styles from "./Step.module.css";
 import { attemptsOf, lastAttemptNote, type Step } from "./step";
@@ -108,15 +108,16 @@ function Outputs({ step: { row = {} } }: { step: Step }) {
   const { runId } = useLiveRun();
   const outputs = visibleOutputs(row.outputs);
   const metrics = visibleMetrics(row);
+  const artifacts = (row.artifacts ?? []).map(describeArtifact);
   return (
     <Card title="Outputs" flush>
-      <Group title="Values" items={outputs.filter(({ kind }) => kind === "OUTPUT_KIND_PARAMETER")}>
+      <Group title="Values" items={outputs}>
         {valueRow}
       </Group>
       <Group title="Metrics" items={metrics}>
         {valueRow}
       </Group>
-      <Group title="Artifacts" items={outputs.flatMap((output) => describeFile(output) ?? [])}>
+      <Group title="Artifacts" items={artifacts}>
         {({ name, path, size, sha256 }) => (
           <li>
             <code>
@@ -127,7 +128,7 @@ function Outputs({ step: { row = {} } }: { step: Step }) {
           </li>
         )}
       </Group>
-      {outputs.length + metrics.length === 0 && <None />}
+      {outputs.length + metrics.length + artifacts.length === 0 && <None />}
     </Card>
   );
 }

@@ -20,7 +20,7 @@ const FILE: &str = "worker";
 /// the boot and the lock file for which it is valid.
 const EPOCH_FILE: &str = "records.row";
 /// It also stands for the whole data directory.
-const VERSION: u16 = 6;
+const VERSION: u16 = 7;
 const ID_BYTES: usize = 16;
 
 /// Refuses a data directory that an older version has written.
@@ -196,7 +196,7 @@ mod tests {
         let directory = TempDir::new().unwrap();
         start_worker(&directory, Some(WorkerId(258)));
         let written = fs::read(directory.path().join(FILE)).unwrap();
-        let golden = dagmar_support::golden::frozen("worker-identity-v6.bin", &written);
+        let golden = dagmar_support::golden::frozen("worker-identity-v7.bin", &written);
         assert_eq!(decode(&golden), Ok((258, 1)));
     }
 }

@@ -21,7 +21,7 @@ use tracing::warn;
 
 /// The name of the file in a worker's directory.
 pub const FILE: &str = "running";
-const VERSION: u16 = 2;
+const VERSION: u16 = 3;
 /// A larger file is compacted to the trials that are not acknowledged yet.
 const FILE_BYTES_MAX: u64 = 8 << 20;
 
@@ -270,7 +270,7 @@ mod tests {
         );
         fs::write(
             &file,
-            dagmar_support::golden::frozen("worker-journal-v2.bin", &bytes),
+            dagmar_support::golden::frozen("worker-journal-v3.bin", &bytes),
         )
         .unwrap();
         let found = read(file.path()).unwrap().remove(&Fence(2)).unwrap();

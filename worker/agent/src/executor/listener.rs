@@ -422,6 +422,7 @@ impl Listener {
                 .unwrap_or_else(|| WallTime(clock::wall().0 - duration.0 as i64)),
             duration,
             outputs: verdict.outputs,
+            artifacts: Vec::new(),
             metadata: verdict.metadata,
             log: finished.location,
             last_lines: last_lines_with(last_lines, verdict.message.as_deref()).into(),

@@ -114,7 +114,7 @@ pub fn outputs_come_from_their_file() {
     let outputs: Vec<_> = outcome
         .outputs
         .iter()
-        .map(|output| (&*output.key, output.value.raw_json()))
+        .map(|output| (&*output.name, output.value.raw_json()))
         .collect();
     assert_eq!(
         outputs,

@@ -77,7 +77,7 @@ fn check(text: &str, expected: Result<&[(&str, &str)], &str>) {
             (Ok(values), Ok(expected)) => {
                 let values: Vec<_> = values
                     .iter()
-                    .map(|value| (&*value.key, value.value.raw_json()))
+                    .map(|value| (&*value.name, value.value.raw_json()))
                     .collect();
                 assert_eq!(values, expected, "{shell}: {text}");
             }
@@ -268,7 +268,7 @@ pub fn a_script_runs_even_if_its_exports_cannot_be_written() {
     let values = outcome
         .outputs
         .iter()
-        .map(|value| (&*value.key, value.value.raw_json(), value.source));
+        .map(|value| (&*value.name, value.value.raw_json(), value.source));
     let values: Vec<_> = values.collect();
     assert_eq!(
         values,

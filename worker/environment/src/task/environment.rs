@@ -28,7 +28,6 @@ use dagmar_types::graph::{BindError, Function, Task, TaskCommand, ValueConversio
 use dagmar_types::ids::{Digest, Fence, RunNo};
 use dagmar_types::lease::{PrecedingResults, StartTrial};
 use dagmar_types::limits::{ENVIRONMENT_BYTES_MAX, INLINE_ARGUMENTS_BYTES_MAX};
-use dagmar_types::output::OutputKind;
 use dagmar_types::scope::{Scope, ValueView};
 use dagmar_types::step_path::{format_step_path, format_step_reference};
 use dagmar_types::template::{Template, TemplateError};
@@ -619,8 +618,7 @@ impl Environments {
             return None;
         }
 
-        let mut added = start.scope.overlay.added_since(&scope.overlay)?;
-        added.retain(|(name, _)| !OutputKind::File.matches(name));
+        let added = start.scope.overlay.added_since(&scope.overlay)?;
         Some(Inheritance {
             parent: Some(Parent {
                 id: latest.id,

@@ -16,7 +16,7 @@ use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{ParameterKinds, Return};
 use dagmar_types::ids::Digest;
 use dagmar_types::large_value;
-use dagmar_types::output::{OutputKind, OutputSource, OutputValue};
+use dagmar_types::output::{OutputSource, OutputValue};
 use dagmar_types::parameter::{self, PREFIXES};
 use dagmar_types::scope::Scope;
 use dagmar_types::step_metrics::{self, MetricRecord};
@@ -194,7 +194,7 @@ pub fn outputs(
             continue;
         };
         let output = OutputValue {
-            key: OutputKind::Parameter.key(name),
+            name: name.as_str().into(),
             value: kinds.parse(name, text_of(name, text)?),
             source: OutputSource::File,
         };
@@ -214,7 +214,7 @@ fn exported_parameter(
         return Err(OutputLocation::Variable(variable.to_owned()).error(reason));
     }
     Ok(OutputValue {
-        key: OutputKind::Parameter.key(name),
+        name: name.into(),
         value: kinds.parse_variable(name, text_of(variable, bytes)?),
         source: OutputSource::Variable,
     })
@@ -331,7 +331,7 @@ mod tests {
         let changed = outputs(exports, &test_parameters(), &[], &kinds()).unwrap();
         let changed: Vec<_> = changed
             .values()
-            .map(|entry| (&*entry.key, entry.value.raw_json()))
+            .map(|entry| (&*entry.name, entry.value.raw_json()))
             .collect();
         assert_eq!(changed, expected);
     }
@@ -379,7 +379,7 @@ mod tests {
         let actual = outputs(exports, &test_parameters(), &returns, &kinds()).unwrap();
         let actual: Vec<_> = actual
             .values()
-            .map(|entry| (&*entry.key, entry.value.raw_json(), entry.source))
+            .map(|entry| (&*entry.name, entry.value.raw_json(), entry.source))
             .collect();
         use OutputSource::File;
         assert_eq!(

@@ -18,8 +18,9 @@ use dagmar_types::lease::Outcome;
 use dagmar_types::limits::{
     EXCEPTION_BYTES_MAX, EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX,
 };
+use dagmar_types::metadata::GlobalHashes;
 use dagmar_types::metadata::StepMetadata;
-use dagmar_types::output::{OutputKind, OutputSource, OutputValue};
+use dagmar_types::output::{OutputSource, OutputValue};
 use dagmar_types::parameter;
 use dagmar_types::python_objects::{EXPRESSION_KEY, OBJECT_KEY};
 use dagmar_types::scope::Scope;
@@ -98,12 +99,12 @@ pub fn collect(
         written
             .outputs
             .into_iter()
-            .map(|output| (output.key.to_string(), output)),
+            .map(|output| (output.name.to_string(), output)),
     );
     let merged: Vec<OutputValue> = merged.into_values().collect();
     let size: usize = merged
         .iter()
-        .map(|output| output.key.len() + output.value.raw_json().len())
+        .map(|output| output.name.len() + output.value.raw_json().len())
         .sum();
     if size > VALUES_BYTES_MAX {
         let reason = too_large("the total size", VALUES_BYTES_MAX);
@@ -119,8 +120,7 @@ pub fn collect(
 /// a name that it has set.
 fn check_all_written(returns: &[Return], lines: &[OutputValue]) -> Result<(), BadOutput> {
     for Return { name, .. } in returns {
-        let key = OutputKind::Parameter.key(name);
-        if !lines.iter().any(|output| output.key == key) {
+        if !lines.iter().any(|output| *output.name == **name) {
             return Err(OutputLocation::Exports.error(format!(
                 "the script ended without handing back `{name}`; do not end it with `exec`, or \
                      write `{name}=VALUE` to $DAGMAR_OUTPUT"
@@ -415,12 +415,16 @@ fn add_ranked<'a>(
 }
 
 fn to_output((name, Ranked { precedence, value }): (&str, Ranked)) -> OutputValue {
-    let key = OutputKind::Parameter.key(name);
+    let name = name.into();
     let source = match precedence {
         Precedence::Set => OutputSource::Variable,
         Precedence::Line | Precedence::Returned => OutputSource::File,
     };
-    OutputValue { key, value, source }
+    OutputValue {
+        name,
+        value,
+        source,
+    }
 }
 
 struct MalformedRecord;
@@ -443,7 +447,7 @@ fn add_record(line: &str, metadata: &mut StepMetadata) -> Result<bool, Malformed
         if hashes.len() > GLOBALS_BYTES_MAX {
             return Err(MalformedRecord);
         }
-        metadata.globals = Some(hashes.into());
+        metadata.globals = Some(Box::new(parse_globals(&hashes)?));
     } else if let Some(identity) = line.strip_prefix(CODE)
         && let Some((kind, identifier)) = identity.split_once('=')
     {
@@ -454,6 +458,17 @@ fn add_record(line: &str, metadata: &mut StepMetadata) -> Result<bool, Malformed
         return Ok(false);
     }
     Ok(true)
+}
+
+/// The record has a line with the salt, and a line `HASH NAME` for each global.
+fn parse_globals(record: &str) -> Result<GlobalHashes, MalformedRecord> {
+    let mut lines = record.lines();
+    let salt = lines.next().ok_or(MalformedRecord)?.to_owned();
+    let mut hashes = SortedMap::new();
+    for (hash, name) in lines.filter_map(|line| line.split_once(' ')) {
+        hashes.insert(name.to_owned(), hash.to_owned());
+    }
+    Ok(GlobalHashes { salt, hashes })
 }
 
 /// Parses a typed line after its mark.
@@ -547,7 +562,7 @@ mod tests {
         let outputs = parse(file, &ParameterKinds::default()).unwrap().outputs;
         let outputs: Vec<_> = outputs
             .iter()
-            .map(|output| (&*output.key, output.value.raw_json()))
+            .map(|output| (&*output.name, output.value.raw_json()))
             .collect();
         assert_eq!(outputs, expected);
     }
@@ -696,7 +711,7 @@ mod tests {
             .outputs;
         let found: Vec<_> = outputs
             .iter()
-            .map(|output| (&*output.key, output.value.raw_json(), output.source))
+            .map(|output| (&*output.name, output.value.raw_json(), output.source))
             .collect();
         use OutputSource::{File, Variable};
         let expected = [
@@ -787,7 +802,7 @@ mod tests {
         .unwrap();
         let all: Vec<_> = all
             .iter()
-            .map(|output| (&*output.key, output.value.raw_json(), output.source))
+            .map(|output| (&*output.name, output.value.raw_json(), output.source))
             .collect();
         use OutputSource::{File, Variable};
         assert_eq!(

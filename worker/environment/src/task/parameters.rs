@@ -15,7 +15,6 @@ use dagmar_types::error::Error;
 use dagmar_types::graph::BindError;
 use dagmar_types::lease::{MapNames, StartTrial};
 use dagmar_types::limits::ENVIRONMENT_VALUE_BYTES_MAX;
-use dagmar_types::output::OutputKind;
 use dagmar_types::parameter::{PREFIXES, is_reserved};
 use dagmar_types::scope::Scope;
 use dagmar_types::template::Template;
@@ -127,18 +126,16 @@ fn enclosing_map(scope: &Scope) -> Option<&Arc<Scope>> {
 pub fn of_item(scope: &Scope) -> Parameters {
     let mut values = Parameters::new();
     let mut add = |name: &Arc<str>, _, value: &Value| {
-        if !OutputKind::File.matches(name) {
-            values.insert(name.clone(), value.clone());
-        }
+        values.insert(name.clone(), value.clone());
     };
     if let Some(item) = &scope.base {
-        item.overlay.for_each(&mut add);
+        item.overlay.for_each_value(&mut add);
     }
-    scope.overlay.for_each(&mut add);
+    scope.overlay.for_each_value(&mut add);
     values
 }
 
-/// Visits the entries of a trial's scope, the outermost first, except for the lists of its maps.
+/// Visits the values in a trial's scope, the outermost first, except for the lists of its maps.
 pub fn for_each_given(start: &StartTrial, visit: &mut dyn FnMut(&Arc<str>, &Value)) {
     let scope = &start.scope;
     let maps = &start.name.maps;
@@ -158,7 +155,7 @@ pub fn for_each_given(start: &StartTrial, visit: &mut dyn FnMut(&Arc<str>, &Valu
     for layer in item_scope.into_iter().chain([scope]) {
         layer
             .overlay
-            .for_each(&mut |name, _, value| visit(name, value));
+            .for_each_value(&mut |name, _, value| visit(name, value));
     }
 }
 

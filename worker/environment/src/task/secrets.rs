@@ -13,9 +13,11 @@ use dagmar_daemon::subprocess::OUTPUT_BYTES_MAX;
 use dagmar_integrations::secrets::{dotenv, trim_line_end};
 use dagmar_supervisor::masks::{MASK, Masks};
 use dagmar_supervisor::packed::PackedStrings;
+use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{SecretSource, Task};
+use dagmar_types::metadata::GlobalHashes;
 use dagmar_types::metadata::StepMetadata;
-use dagmar_types::output::{OutputId, OutputValue};
+use dagmar_types::output::OutputValue;
 use dagmar_types::python_objects;
 use dagmar_types::value::Value;
 use serde_json::Value as Json;
@@ -200,12 +202,11 @@ fn strings_in(json: &Json) -> Vec<String> {
 pub fn mask_outputs(masks: &Masks, outputs: &mut [OutputValue]) -> String {
     let mut warnings = String::new();
     for output in outputs {
-        let original = OutputId::from_key(&output.key);
-        let (name, value) = mask_named_value(masks, original.name, &output.value);
-        if name != original.name || value != output.value {
+        let (name, value) = mask_named_value(masks, &output.name, &output.value);
+        if name != *output.name || value != output.value {
             warnings +=
                 &format!("dagmar: `{name}` contains a secret, which later steps will see as ***\n");
-            output.key = original.kind.key(&name);
+            output.name = name.into();
             output.value = value;
         }
     }
@@ -234,14 +235,20 @@ pub fn mask_metadata(masks: &Masks, metadata: &mut StepMetadata) {
     if let Some(exception) = &metadata.exception {
         metadata.exception = Some(masks.mask_str(exception).into());
     }
-    if let Some(hashes) = &metadata.globals {
-        metadata.globals = Some(masks.mask_str(hashes).into());
+    let mask_all = |texts: &SortedMap<String, String>| {
+        let entries = texts.iter();
+        entries
+            .map(|(key, text)| (masks.mask_str(key), masks.mask_str(text)))
+            .collect()
+    };
+    if let Some(globals) = &metadata.globals {
+        metadata.globals = Some(Box::new(GlobalHashes {
+            salt: masks.mask_str(&globals.salt),
+            hashes: mask_all(&globals.hashes),
+        }));
     }
     if !metadata.code_identities.is_empty() {
-        let identities = metadata.code_identities.iter();
-        metadata.code_identities = identities
-            .map(|(kind, identifier)| (masks.mask_str(kind), masks.mask_str(identifier)))
-            .collect();
+        metadata.code_identities = mask_all(&metadata.code_identities);
     }
 }
 
@@ -504,12 +511,12 @@ mod tests {
             let name = name.into();
             let value = Value::infer(value);
             let mut output = OutputValue {
-                key: name,
+                name: name,
                 value,
                 source: OutputSource::File,
             };
             mask_outputs(&masks, std::slice::from_mut(&mut output));
-            assert_eq!([&*output.key, output.value.raw_json()], expected);
+            assert_eq!([&*output.name, output.value.raw_json()], expected);
         };
 
         check("x", "12345678", ["x", "\"***\""]);

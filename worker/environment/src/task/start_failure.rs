@@ -16,6 +16,7 @@ pub fn spawn_failure_outcome(fence: Fence, text: &str, errno: i32) -> Outcome {
         started_at: clock::wall(),
         duration: Span::default(),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: text.into(),

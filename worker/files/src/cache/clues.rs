@@ -34,7 +34,7 @@ use dagmar_types::inherited_variables::is_kept_locally;
 use dagmar_types::inputs::StepInput;
 use dagmar_types::lease::Outcome;
 use dagmar_types::metadata::StepMetadata;
-use dagmar_types::output::{OutputKind, OutputValue};
+use dagmar_types::output::OutputValue;
 use dagmar_types::value::Value;
 
 use super::contents::Installations;
@@ -234,10 +234,9 @@ impl Execution<'_> {
         }
 
         // A returned file has lost its path, so it is recognised by its content.
-        let outputs = &self.outcome.outputs;
         let published = self
             .published
-            .get_or_init(|| self.trial.contents_of(outputs).unwrap_or_default());
+            .get_or_init(|| self.trial.contents_of(self.outcome).unwrap_or_default());
         if published.is_empty() {
             return false;
         }
@@ -500,10 +499,7 @@ fn variable_of(part: &StepInput) -> Option<&str> {
 }
 
 fn result_values(outputs: &[OutputValue], metadata: &StepMetadata) -> Vec<Value> {
-    let parameters = outputs
-        .iter()
-        .filter(|output| OutputKind::Parameter.matches(&output.key))
-        .map(|output| data::identity(&output.value));
+    let parameters = outputs.iter().map(|output| data::identity(&output.value));
     let metrics = metadata.metrics.last_values.values();
     parameters
         .chain(metrics.map(|last| Value::from_raw_json(last.json.as_str())))

@@ -21,7 +21,7 @@ use dagmar_types::artifact::Artifact;
 use dagmar_types::data::{self, DataRef, FileContent};
 use dagmar_types::error::Error;
 use dagmar_types::ids::Digest;
-use dagmar_types::output::OutputValue;
+use dagmar_types::lease::Outcome;
 
 use super::canonical;
 use super::key::Trial;
@@ -176,12 +176,12 @@ impl Trial<'_> {
     /// Stores the project files that the step wrote, and returns the root of their tree.
     ///
     /// If `is_restorable`, a cache hit will need the files, so the size limits do not apply. A file
-    /// that is also in the step's `outputs` is not stored again.
+    /// that is also in the step's results is not stored again.
     pub fn store_writes(
         &self,
         writer: &mut OutputWriter<'_>,
         writes: &[Write],
-        outputs: &[OutputValue],
+        outcome: &Outcome,
         is_restorable: bool,
     ) -> Result<Option<Digest>, Error> {
         let in_project = writes.iter().filter(|write| write.path.is_in_project());
@@ -192,7 +192,7 @@ impl Trial<'_> {
             return Ok(None);
         }
 
-        let published = self.contents_of(outputs)?;
+        let published = self.contents_of(outcome)?;
         let mut files = Vec::new();
         for file in written {
             let is_included = match published.get(&file.hash) {
@@ -347,27 +347,25 @@ impl Trial<'_> {
     }
 
     /// The files in the artifacts and values of a step, by hash.
-    pub fn contents_of(
-        &self,
-        outputs: &[OutputValue],
-    ) -> Result<HashMap<Digest, FileContent>, Error> {
+    pub fn contents_of(&self, outcome: &Outcome) -> Result<HashMap<Digest, FileContent>, Error> {
         let mut files = Vec::new();
         let mut trees = Vec::new();
-        for OutputValue { key, value, .. } in outputs {
-            match Artifact::from_output(key, value) {
-                Some(Artifact::File(file)) => files.push(file.content()),
-                Some(Artifact::Tree(artifact)) => trees.push(artifact.tree.root),
-                None => {
-                    for reference in data::references_in(value) {
-                        match reference {
-                            DataRef::File { content, .. } => files.push(content),
-                            DataRef::Dir { tree, .. } => trees.push(tree.root),
-                            DataRef::Object { .. } => {}
-                        }
-                    }
+        for artifact in &outcome.artifacts {
+            match artifact {
+                Artifact::File(file) => files.push(file.content()),
+                Artifact::Tree(artifact) => trees.push(artifact.tree.root),
+            }
+        }
+        for output in &outcome.outputs {
+            for reference in data::references_in(&output.value) {
+                match reference {
+                    DataRef::File { content, .. } => files.push(content),
+                    DataRef::Dir { tree, .. } => trees.push(tree.root),
+                    DataRef::Object { .. } => {}
                 }
             }
         }
+        trees.extend(outcome.metadata.kept_scratch_files().map(|tree| tree.root));
 
         for root in trees {
             let tree = Tree::load_root(self.workspaces, root)?;

@@ -11,14 +11,14 @@ use dagmar_environment::task::pass_env::PassEnvRules;
 use dagmar_environment::task::thread_counts;
 use dagmar_storage::code_snapshot;
 use dagmar_storage::trace::StepKey;
+use dagmar_storage::trace::TracedResult;
 use dagmar_types::error::Error;
 use dagmar_types::inputs::{InputChange, StepInput};
 use dagmar_types::lease::{Reuse, StartTrial};
-use dagmar_types::output::OutputValue;
 
 use super::ExecutorLink;
 use super::key::{Trial, secrets_in_key};
-use super::lookup::{Lookup, Miss, outputs_of};
+use super::lookup::{Lookup, Miss};
 use super::miss_reason::MissReason;
 use super::view::{PredictedFiles, StepView};
 use crate::select_artifacts;
@@ -26,7 +26,7 @@ use crate::workspaces::Workspaces;
 
 /// What a step with `cache: true` would do.
 pub enum CachePrediction {
-    Hit(Vec<OutputValue>),
+    Hit(TracedResult),
     /// Why the step would run. Empty if it has no earlier result.
     Miss(Vec<String>),
     /// Why only a real run can tell.
@@ -181,6 +181,8 @@ impl CacheForecaster {
         if !project.is_copy {
             project.apply(&hit.trace.writes);
         }
-        Ok(CachePrediction::Hit(outputs_of(&hit.trace).to_vec()))
+        Ok(CachePrediction::Hit(
+            hit.trace.result.clone().unwrap_or_default(),
+        ))
     }
 }

@@ -33,7 +33,7 @@ use dagmar_types::graph::{FieldEffect, Function, Task, TaskCommand, ValueConvers
 use dagmar_types::ids::{Digest, Sha256};
 use dagmar_types::inputs::StepInput;
 use dagmar_types::lease::{Occurrence, StartTrial};
-use dagmar_types::output::{OutputKind, OutputValue};
+use dagmar_types::output::OutputValue;
 use dagmar_types::parameter_kind::ParameterKind;
 use dagmar_types::template::Template;
 use dagmar_types::value::Value;
@@ -417,10 +417,7 @@ impl<'a> Trial<'a> {
     fn given_values(&self) -> parameters::Parameters {
         let mut given = parameters::Parameters::new();
         parameters::for_each_given(self.start, &mut |name, value| {
-            // Artifacts reach a step as files, which count through its trace.
-            if !OutputKind::File.matches(name) {
-                given.insert(name.clone(), value.clone());
-            }
+            given.insert(name.clone(), value.clone());
         });
         given
     }
@@ -501,7 +498,7 @@ impl<'a> Trial<'a> {
         outputs: &'o [OutputValue],
     ) -> impl Iterator<Item = (StepInput, Option<Digest>)> + 'o {
         outputs.iter().filter_map(|output| {
-            let name = OutputKind::Parameter.name_in(&output.key)?;
+            let name = &*output.name;
             let task = &self.start.task;
             if returns_by_position(task)
                 && task.returns.iter().any(|returned| *returned.name == *name)

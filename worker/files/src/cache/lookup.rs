@@ -33,7 +33,7 @@ use dagmar_types::ignored_paths::IgnoredPaths;
 use dagmar_types::inputs::{InputChange, StepInput};
 use dagmar_types::large_value;
 use dagmar_types::lease::{AddedWork, Outcome, Reuse, StartTrial, TrialStatus};
-use dagmar_types::output::{OutputKind, OutputValue};
+use dagmar_types::output::OutputValue;
 use dagmar_types::step_path::wildcard_path;
 use dagmar_types::time::WallTime;
 use tracing::warn;
@@ -759,6 +759,7 @@ impl Trial<'_> {
         let mut outcome = spawn_failure_outcome(self.start.fence, "", 0);
         outcome.status = TrialStatus::Succeeded;
         outcome.outputs = traced.outputs;
+        outcome.artifacts = traced.artifacts;
         outcome.metadata = traced.metadata;
         if let Some(changed) = changed {
             changed.report(&mut outcome, &self.start.task);
@@ -815,9 +816,10 @@ impl Trial<'_> {
             references.tree(root)?;
         }
         for output in outputs_of(trace) {
-            references.value(&output.key, &output.value)?;
+            references.value(&output.value)?;
         }
         if let Some(result) = &trace.result {
+            references.artifacts(&result.artifacts)?;
             references.metadata(&result.metadata)?;
         }
         references.finish()?;
@@ -988,17 +990,16 @@ pub(super) fn with_return_names(mut trace: Trace, task: &Task) -> Trace {
         && returns_by_position(task)
     {
         for output in &mut result.outputs {
-            let name = OutputKind::Parameter.name_in(&output.key);
             let position = result
                 .returns
                 .iter()
-                .position(|returned| Some(&**returned) == name);
+                .position(|returned| **returned == *output.name);
             if let Some(declared) = position.and_then(|position| task.returns.get(position)) {
-                output.key = OutputKind::Parameter.key(&declared.name);
+                output.name = declared.name.as_str().into();
             }
         }
-        result.outputs.sort_by(|a, b| a.key.cmp(&b.key));
-        result.outputs.dedup_by(|a, b| a.key == b.key);
+        result.outputs.sort_by(|a, b| a.name.cmp(&b.name));
+        result.outputs.dedup_by(|a, b| a.name == b.name);
     }
     trace
 }

@@ -37,7 +37,7 @@ use dagmar_types::error::Error;
 use dagmar_types::graph::{Function, TaskCommand};
 use dagmar_types::ids::Digest;
 use dagmar_types::lease::{Outcome, TrialStatus};
-use dagmar_types::output::{OutputKind, OutputValue};
+use dagmar_types::output::OutputValue;
 use dagmar_types::step_path::wildcard_path;
 use dagmar_types::time::WallTime;
 use dagmar_types::value::Value;
@@ -345,8 +345,7 @@ impl Recorder<'_> {
         }
         // A cluster never restores files, and neither does a step that is up to date.
         let is_restorable = is_cacheable && workspaces.remote.is_none() && !trace.has_updates();
-        let stored =
-            trial.store_writes(&mut writer, &trace.writes, &outcome.outputs, is_restorable);
+        let stored = trial.store_writes(&mut writer, &trace.writes, outcome, is_restorable);
         let stored = stored.map(|root| trace.written_files = root);
         let not_stored = refusal.or(failure_text("cannot store the step's files", stored));
         match trial.store_inputs(&mut writer, &trace.inputs, &secret_files) {
@@ -528,6 +527,7 @@ impl Recorder<'_> {
         let returns = self.trial.start.task.returns.iter();
         Ok(TracedResult {
             outputs: outcome.outputs.clone(),
+            artifacts: outcome.artifacts.clone(),
             metadata: outcome.metadata.clone(),
             returns: returns.map(|returned| returned.name.to_string()).collect(),
             log,
@@ -587,7 +587,7 @@ impl Recorder<'_> {
             return Vec::new();
         }
         // After an error, the files are simply sent again.
-        let published = self.trial.contents_of(&outcome.outputs).unwrap_or_default();
+        let published = self.trial.contents_of(outcome).unwrap_or_default();
         let uses = published.values().filter_map(BlobUse::of);
         let sent: SortedSet<Digest> = uses.map(BlobUse::blob).collect();
 
@@ -761,10 +761,7 @@ impl Recorder<'_> {
         };
 
         let reader = workspaces.value_reader(self.trial.start);
-        for OutputValue { key, value, .. } in outputs {
-            let Some(name) = OutputKind::Parameter.name_in(key) else {
-                continue;
-            };
+        for OutputValue { name, value, .. } in outputs {
             workspaces.prefetch(&large_value::references_in(value))?;
             if reader.any_part(value, names_directory)? {
                 return Ok(Some(format!(

@@ -183,7 +183,7 @@ fn the_results_of_a_call_are_matched_by_position() {
 
     let outputs = |values: [(&str, &str); 2]| {
         Vec::from(values.map(|(name, text)| OutputValue {
-            key: name.into(),
+            name: name.into(),
             value: Value::text(text),
             source: OutputSource::File,
         }))

@@ -24,7 +24,7 @@ use dagmar_types::graph::{Return, ReturnKind};
 use dagmar_types::ids::{Digest, Fence};
 use dagmar_types::limits::{METRIC_LINE_BYTES_MAX, METRIC_NAMES_MAX, METRICS_BYTES_MAX};
 use dagmar_types::metadata::StepMetadata;
-use dagmar_types::output::{OutputKind, OutputValue};
+use dagmar_types::output::OutputValue;
 use dagmar_types::step_metrics::{self, MetricRecord, MetricSummary};
 use dagmar_types::time::WallTime;
 use dagmar_types::value::Value;
@@ -150,11 +150,11 @@ impl MetricFile {
             if *kind != ReturnKind::Metric {
                 continue;
             }
-            let key = OutputKind::Parameter.key(name);
             // The Python SDK records returned metrics itself, under their names in lower case. Do
             // not record the same value a second time.
             let recorded = follower.summary.last_values.get(&name.to_lowercase());
-            if let Some(OutputValue { value, .. }) = outputs.iter().find(|output| output.key == key)
+            if let Some(OutputValue { value, .. }) =
+                outputs.iter().find(|output| *output.name == **name)
                 && recorded.is_none_or(|last| last.json != summary_form(value.raw_json()))
             {
                 follower.add(MetricRecord::tracked(
@@ -496,7 +496,7 @@ mod tests {
             ..Return::named(name)
         });
         let outputs = names.map(|name| OutputValue {
-            key: OutputKind::Parameter.key(name),
+            name: name.into(),
             value: Value::infer("1"),
             source: OutputSource::Variable,
         });

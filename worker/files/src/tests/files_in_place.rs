@@ -35,7 +35,7 @@ fn put_files(fixture: &mut Fixture, is_hash_only: bool) -> StartTrial {
     let mut producer = start(1, &[], &["data", "single"], &[]);
     Arc::make_mut(&mut producer.task).catalog.is_hash_only = is_hash_only;
     let put = fixture.publish(&producer, None, TrialStatus::Succeeded);
-    start(2, &["data", "single"], &[], &put.outputs)
+    start(2, &["data", "single"], &[], &put.artifacts)
 }
 
 fn bytes_read_by_this_thread() -> usize {

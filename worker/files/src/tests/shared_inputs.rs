@@ -3,7 +3,7 @@
 use std::os::unix::ffi::OsStrExt;
 
 use dagmar_types::data::{BucketObject, DataRef, FileContent, FileLocation};
-use dagmar_types::output::{OutputKind, OutputSource, OutputValue};
+use dagmar_types::output::{OutputSource, OutputValue};
 use dagmar_types::value::Value;
 
 use super::super::catalog_put::{Keep, OutputWriter, PutSource};
@@ -93,7 +93,7 @@ fn the_path_of_an_input_is_recorded_as_its_reference() {
         .unwrap();
     let list = |item: Value| Value::from_json(&serde_json::json!([item.to_json(), "other"]));
     let mut outputs = [OutputValue {
-        key: OutputKind::Parameter.key("best"),
+        name: "best".into(),
         value: list(Value::text(input.path.to_str().unwrap())),
         source: OutputSource::File,
     }];

@@ -51,6 +51,7 @@ impl Agent {
                 started_at: *started_at,
                 duration: Span::default(),
                 outputs: Vec::new(),
+                artifacts: Vec::new(),
                 metadata: Default::default(),
                 log: None,
                 last_lines: self.no_lines.clone(),

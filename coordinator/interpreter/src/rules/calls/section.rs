@@ -8,16 +8,15 @@
 //! and `frame` is the number of one call.
 
 use dagmar_run_log::{AttemptStatus, FrameRecord, NodeStatus};
-use dagmar_types::artifact;
-use dagmar_types::collections::SortedMap;
 use dagmar_types::graph::{Composite, NodeKind};
 use dagmar_types::lease::CallKey;
+use dagmar_types::output::OutputSource;
 use dagmar_types::scope::{Rank, ValueView};
 
 use super::CallError;
 use crate::rules::RunTurn;
 use crate::rules::join::JoinResult;
-use crate::rules::node_end::{output_source_of, rank_of};
+use crate::rules::node_end::rank_of;
 use crate::state::added_frames::{FrameInput, FrameProgress};
 use crate::state::calls::{CallInputs, CallRow, Calls};
 use crate::state::composite::GroupRow;
@@ -182,7 +181,7 @@ impl RunTurn<'_> {
                 continue;
             };
             let is_loop = false;
-            values = values.join(&group_row.initial_values(producer, is_loop).artifacts());
+            values = values.join(&group_row.initial_values(producer, is_loop).files());
             values = values.join(&artifacts_of(group_row, [producer], producer));
         }
 
@@ -314,23 +313,19 @@ fn original_delivery(record: &FrameRecord) -> u64 {
 
 /// The artifacts of some ended calls under one rank. Among those of one name, the last call wins.
 fn artifacts_of(group: &GroupRow, frames: impl IntoIterator<Item = u32>, rank: Rank) -> ValueView {
-    let mut latest = SortedMap::new();
+    let mut latest = ValueView::default();
     for frame in frames {
         let Some(range) = group.range_starting_at(frame) else {
             continue;
         };
-        range
-            .result
-            .artifacts()
-            .for_each(&mut |name, inner_rank, value| {
-                let value = artifact::nest(name, value, &[frame, inner_rank]);
-                latest.insert(name.clone(), (output_source_of(inner_rank), value));
-            });
+        range.result.for_each_file(&mut |file, inner_rank| {
+            latest = latest.with_entry(file.nested(&[frame, inner_rank]).into(), frame);
+        });
     }
 
     let mut view = ValueView::default();
-    for (name, (source, value)) in latest {
-        view = view.with(&name, rank_of(rank, source), value);
-    }
+    latest.for_each_entry(&mut |file, _| {
+        view = view.with_entry(file.clone(), rank_of(rank, OutputSource::Variable));
+    });
     view
 }

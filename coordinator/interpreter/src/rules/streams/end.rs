@@ -8,10 +8,9 @@
 //! frames.
 
 use dagmar_run_log::NodeStatus;
-use dagmar_types::artifact;
-use dagmar_types::changed_files::ChangedFiles;
 use dagmar_types::error::sanitize;
 use dagmar_types::graph::{NestedStep, NodeKind};
+use dagmar_types::scope::{FileEntry, ScopeEntry};
 
 use crate::rules::RunTurn;
 use crate::rules::decisions::NodeDecision;
@@ -211,12 +210,22 @@ impl RunRow {
             // Only the condition of the map itself was evaluated early.
             kind: NodeKind::Stub,
         });
-        missed.iter().find_map(|key| {
-            let step = sanitize(graph.reader_of(&steps, key)?);
-            let (output, remedy) = match artifact::path_in_key(key) {
-                Some(path) => (path, "return each file as a part of its item"),
-                None => (key.as_str(), "list the inputs of that step under `with`"),
+        missed.iter().find_map(|entry| {
+            let (step, output, remedy) = match entry {
+                ScopeEntry::Value(name, _) => {
+                    let remedy = "list the inputs of that step under `with`";
+                    (graph.reader_of(&steps, name)?, &**name, remedy)
+                }
+                ScopeEntry::File(file) => {
+                    // Most changed files are logs, which no item reads.
+                    let FileEntry::Artifact { artifact, .. } = &**file else {
+                        return None;
+                    };
+                    let remedy = "return each file as a part of its item";
+                    (graph.reader_of_artifacts(&steps)?, artifact.path(), remedy)
+                }
             };
+            let step = sanitize(step);
             Some(format!(
                 "`{step}` could not see `{}`, because the step that feeds this stream has written \
                  it; {remedy}, or remove `stream`",
@@ -225,9 +234,9 @@ impl RunRow {
         })
     }
 
-    /// Returns the keys that the chain of owners has written, except for the lists that no stream
-    /// can see. At most one artifact is included, since the same steps can read all of them.
-    fn outputs_of_owners(&self, row: u32) -> Vec<String> {
+    /// Returns what the chain of owners has written, except for the lists that no stream can see.
+    /// At most one file is included, since the same steps can read all of them.
+    fn outputs_of_owners(&self, row: u32) -> Vec<ScopeEntry> {
         let owners: Vec<u32> = self.stream_owners(row).collect();
         let mut expected = self.lists_of_owners(row);
         if let Some(map) = self.composite_at(row) {
@@ -235,23 +244,16 @@ impl RunRow {
             expected.extend(map.frame_names());
         }
 
-        let mut keys = Vec::new();
-        let mut first_artifact = None;
-        self.nodes.get(row).view.for_each(&mut |key, rank, _| {
-            if !owners.iter().any(|owner| self.has_written(*owner, rank)) {
-                return;
-            }
-            // Most such files are logs, which no item reads.
-            if ChangedFiles::from_key(key).is_some() {
-                return;
-            }
-            if artifact::path_in_key(key).is_some() {
-                first_artifact.get_or_insert_with(|| key.to_string());
-            } else if !expected.contains(&**key) {
-                keys.push(key.to_string());
+        let mut entries = Vec::new();
+        self.nodes.get(row).view.for_each_entry(&mut |entry, rank| {
+            let is_listed = match entry {
+                ScopeEntry::Value(name, _) => !expected.contains(&**name),
+                ScopeEntry::File(_) => !matches!(entries.last(), Some(ScopeEntry::File(_))),
+            };
+            if is_listed && owners.iter().any(|owner| self.has_written(*owner, rank)) {
+                entries.push(entry.clone());
             }
         });
-        keys.extend(first_artifact);
-        keys
+        entries
     }
 }

@@ -108,9 +108,9 @@ impl RunRow {
     fn view_without_owners(&self, row: u32) -> ValueView {
         let owners: Vec<u32> = self.stream_owners(row).collect();
         let mut view = ValueView::default();
-        self.nodes.get(row).view.for_each(&mut |name, rank, value| {
+        self.nodes.get(row).view.for_each_entry(&mut |entry, rank| {
             if !owners.iter().any(|owner| self.has_written(*owner, rank)) {
-                view = view.with(name, rank, value.clone());
+                view = view.with_entry(entry.clone(), rank);
             }
         });
         view

@@ -16,7 +16,6 @@ use dagmar_types::lease::{
     AddedWork, Call, CallKey, CallOutcome, NamedValue, StepProgress, StepRequest, StepRequests,
     TrialStatus,
 };
-use dagmar_types::output::OutputKind;
 use dagmar_types::value::Value;
 
 use super::builder::{Mode, Step, composite, graph, task};
@@ -24,6 +23,7 @@ use super::harness::{Harness, WORKER, hello};
 use super::reacquire::{lose_worker, reconnect};
 use super::retry::retried_with;
 use crate::command::Command;
+use crate::tests::harness::{artifact, outcome};
 
 const RUN: RunNo = RunNo(1);
 
@@ -464,43 +464,36 @@ fn the_identity_of_a_call_does_not_depend_on_its_number() {
 
 #[test]
 fn changed_project_files_reach_every_later_call() {
-    let path = std::path::Path::new("data.csv");
     let changed = dagmar_types::changed_files::ChangedFiles {
-        first: path,
-        last: path,
+        first: "data.csv".into(),
+        last: "data.csv".into(),
+        step: "t".into(),
     };
-    let key = changed.to_output("t").key;
     let mut harness = start(task("f"));
     call(&mut harness, "one", &[1, 2]);
-    harness.succeed("s.0.t", &[(&key, "t")]);
+    let mut ended = outcome(harness.fence("s.0.t"), TrialStatus::Succeeded, &[]);
+    ended.metadata.changed_files = vec![changed.clone()];
+    harness.report(ended);
     call(&mut harness, "one", &[3]);
 
-    let sees = |path| {
-        harness.running[&harness.fence(path)]
-            .scope
-            .get(&key)
-            .is_some()
-    };
-    assert_eq!(["s.1.t", "s.2.t"].map(sees), [false, true]);
+    let seen = |path| harness.running[&harness.fence(path)].scope.changed_files();
+    assert_eq!(["s.1.t", "s.2.t"].map(seen), [vec![], vec![changed]]);
 }
 
 #[test]
 fn artifacts_reach_the_consumers_of_a_call_and_the_steps_after_the_function() {
-    let artifacts = |harness: &Harness, path: &str| {
-        let scope = &harness.running[&harness.fence(path)].scope;
-        scope.only_artifacts().is_some()
-    };
+    let model = [artifact("model", "content")];
     let mut harness = start(task("f"));
     call(&mut harness, "one", &[1]);
-    harness.succeed("s.0.t", &[(&OutputKind::File.key("model"), "content")]);
+    harness.put("s.0.t", TrialStatus::Succeeded, model[0].clone());
     let consumer = Call {
         producers: vec![key(1)],
         ..call_of("one", 2)
     };
     send(&mut harness, vec![StepRequest::Call(consumer)]);
-    assert!(artifacts(&harness, "s.1.t"));
+    assert_eq!(harness.artifacts("s.1.t"), model);
 
     harness.succeed("s.1.t", &[]);
     return_from_function(&mut harness);
-    assert!(artifacts(&harness, "after"));
+    assert_eq!(harness.artifacts("after"), model);
 }

@@ -10,7 +10,7 @@ use dagmar_types::lease::Outcome;
 
 use super::RecordedProcess;
 
-pub(super) const VERSION: u16 = 3;
+pub(super) const VERSION: u16 = 4;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) enum Record {
@@ -53,7 +53,7 @@ mod tests {
 
     fn full_outcome(status: TrialStatus) -> Outcome {
         let output = |name: &str, value: &str, source| OutputValue {
-            key: name.into(),
+            name: name.into(),
             value: Value::from_raw_json(value),
             source,
         };
@@ -66,6 +66,7 @@ mod tests {
                 output("a", "1.10", OutputSource::File),
                 output("b", "[]", OutputSource::Variable),
             ],
+            artifacts: Vec::new(),
             metadata: Default::default(),
             log: Some(LogRange {
                 fence: Fence(1),
@@ -133,7 +134,7 @@ mod tests {
             record.seal_into(&mut bytes);
         }
 
-        let golden = dagmar_support::golden::frozen("worker-records-v3.bin", &bytes);
+        let golden = dagmar_support::golden::frozen("worker-records-v4.bin", &bytes);
         let mut rest = &golden[..];
         for record in records {
             let (body, after) =

@@ -78,6 +78,7 @@ fn succeeded(fence: u64) -> Outcome {
         started_at: WallTime(5),
         duration: Span(9),
         outputs: Vec::new(),
+        artifacts: Vec::new(),
         metadata: Default::default(),
         log: None,
         last_lines: "".into(),

@@ -89,7 +89,7 @@ mod tests {
         let records = directory.path().join("records");
         Watermark::new(&records).record(258).unwrap();
         let written = fs::read(watermark_path(&records)).unwrap();
-        let golden = dagmar_support::golden::frozen("worker-watermark-v3.bin", &written);
+        let golden = dagmar_support::golden::frozen("worker-watermark-v4.bin", &written);
         fs::write(watermark_path(&records), golden).unwrap();
         assert_eq!(synced_length(&records).unwrap(), 258);
     }

@@ -3,7 +3,6 @@
 use dagmar_fixtures::trials::start;
 use dagmar_supervisor::protocol::FrameReader;
 use dagmar_types::lease::MapNames;
-use dagmar_types::output::OutputKind;
 use tempfile::TempDir;
 
 use super::*;
@@ -271,12 +270,14 @@ fn a_step_with_more_parameters_extends_the_latest_environment() {
     };
 
     let trial = with(&Scope::default(), "b", "1", 0);
-    let two = with(
-        &with(&trial, "a", "2", 1),
-        &OutputKind::File.key("x"),
-        "3",
-        1,
-    );
+    let mut two = with(&trial, "a", "2", 1);
+    let changed =
+        dagmar_types::scope::FileEntry::Changed(dagmar_types::changed_files::ChangedFiles {
+            first: "x".into(),
+            last: "x".into(),
+            step: "load".into(),
+        });
+    two.overlay = two.overlay.with_entry(changed.into(), 1);
 
     // One parameter has another value, and one is missing.
     let other = with(&two, "b", "4", 2);

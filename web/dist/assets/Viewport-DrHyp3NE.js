@@ -1,1 +1,0 @@
-import{B as e,Qr as t,Sn as n,Wr as r,on as i,wn as a}from"./index-BUDhsPUc.js";function o({artifact:i,isTruncated:o,grows:c,children:l}){return r(t,{children:[r(n,{label:`Preview of ${i.path}`,class:a(e.viewport,c&&e.grows),children:l}),o&&r(s,{})]})}var s=()=>r(i,{children:`Only the start of this file is shown. Download it to see the rest.`});export{o as n,s as t};

@@ -1,2 +1,0 @@
-const __vite__mapDeps=(i,m=__vite__mapDeps,d=(m.f||(m.f=["./Chart-Bo7XSKFr.js","./index-BUDhsPUc.js","./index-Dn5UO525.css","./Chart-CnsZ1jie.css"])))=>i.map(i=>d[i]);
-import{Wr as e,cn as t,ln as n}from"./index-BUDhsPUc.js";var r={grid:`grid--K8s`,plot:`plot-hvP2`,value:`value-vUXg`,legend:`legend-1r9r`},i=n(async()=>(await t(async()=>{let{Chart:e}=await import(`./Chart-Bo7XSKFr.js`);return{Chart:e}},__vite__mapDeps([0,1,2,3]),import.meta.url)).Chart),a=({children:t})=>e(`div`,{class:r.grid,children:t});export{a as n,r,i as t};
