@@ -38,19 +38,6 @@ fn consequences(advice: &CacheAdvice) -> Vec<String> {
             "leave out a file from which a step takes data, or its result will be stale".to_owned(),
         );
     }
-    if advice
-        .paths
-        .iter()
-        .any(|path| path.pattern.rsplit('/').next() == Some(".git"))
-    {
-        lines.push("a step that calls `git status` still runs again when any file that git looks at changes".to_owned());
-    }
-    if !advice.variables.is_empty() {
-        lines.push(format!(
-            "changes of {} then go unnoticed",
-            advice.variables.join(", ")
-        ));
-    }
     if advice.ignores_network {
         lines.push("remote changes then go unnoticed; see also `ttl`".to_owned());
     }

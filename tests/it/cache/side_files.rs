@@ -55,7 +55,7 @@ steps:
 }
 
 #[test]
-fn one_line_has_all_files_and_variables() {
+fn one_line_has_all_files_although_a_variable_has_changed() {
     let log = "echo x >> run.log; mkdir -p runs; ls runs > /dev/null; echo x > runs/$(date +%N)";
     let project = two_steps(&format!("{log}; echo a"), log);
     project.edit("echo BUILD_ID=1 > $OUT/variables");
@@ -63,7 +63,7 @@ fn one_line_has_all_files_and_variables() {
     project.edit("echo BUILD_ID=2 > $OUT/variables");
     assert_eq!(
         paste(&project, &project.run()),
-        r#"cache: {ignore: [run.log, "runs/**"], ignore_env: [BUILD_ID, OLD]}"#
+        r#"cache: {ignore: [run.log, "runs/**"], ignore_env: [OLD]}"#
     );
 }
 
@@ -137,11 +137,6 @@ fn real_inputs_are_never_suggested() {
         ("cat in > f", "echo x >> f", "date +%N > in"),
         ("rm -f f; cat in >> f", "echo x >> f", "date +%N > in"),
         (
-            "test $RATE",
-            "test -n $RATE",
-            "date +RATE=%N > $OUT/variables",
-        ),
-        (
             "ls d; cat d/* > d/$(date +%N)",
             "ls d",
             "mkdir -p d; echo x > d/x",
@@ -177,7 +172,7 @@ steps:
 }
 
 #[test]
-fn steps_that_share_a_log_and_a_repository_get_one_line() {
+fn a_shared_log_is_suggested_although_the_repository_has_changed() {
     let common = "cat .git/state > /dev/null; echo x >> log";
     let project = two_steps(common, common);
     project.edit("mkdir -p .git; echo 1 > .git/state");
@@ -185,7 +180,7 @@ fn steps_that_share_a_log_and_a_repository_get_one_line() {
     project.edit("echo 2 > .git/state");
     assert_eq!(
         paste(&project, &project.run()),
-        "cache: {ignore: [.git, log], ignore_env: [OLD]}"
+        "cache: {ignore: [log], ignore_env: [OLD]}"
     );
 }
 

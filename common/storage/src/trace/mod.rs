@@ -31,7 +31,7 @@ pub use packages::PackageQuery;
 use packages::is_package_metadata;
 pub use path::{EntryName, EntryType, TracedPath};
 pub use preconditions::{Precondition, Prior};
-pub use side_files::{ChangedFile, ChangedVariable, Clues, FileOrigin, IgnoredFiles, VaryingEntry};
+pub use side_files::{ChangedFile, Clues, FileOrigin, IgnoredFiles, VaryingEntry};
 
 use crate::metered::{self, MeteredRecord};
 use crate::tree::Tree;

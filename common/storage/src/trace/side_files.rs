@@ -8,7 +8,6 @@
 //! to others that the user may want to name.
 
 use bincode::{Decode, Encode};
-use dagmar_types::ids::Digest;
 use dagmar_types::ignored_paths::IgnoredPaths;
 use dagmar_types::limits::IGNORED_PATHS_MAX;
 
@@ -37,12 +36,6 @@ pub struct Clues {
     /// Directories that this or an earlier execution has created, and files in them that the step
     /// wrote once and has only read since.
     pub own_paths: Vec<TracedPath>,
-    /// The `.git` directories that have changed since the last execution, unlike the step's other
-    /// inputs and its result.
-    pub repositories: Vec<TracedPath>,
-    pub variables: Vec<ChangedVariable>,
-    /// The hash of the step's standard output.
-    pub stdout: Option<Digest>,
     /// The directory for which `~` stands.
     pub home: Option<TracedPath>,
 }
@@ -86,16 +79,6 @@ pub struct VaryingEntry {
     pub is_declared_output: bool,
 }
 
-/// An environment variable that had another value in the last execution.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct ChangedVariable {
-    pub name: String,
-    /// Whether the value had also changed before the last execution.
-    pub keeps_changing: bool,
-    /// Whether the result has changed too, or the step's code contains the variable's name.
-    pub may_be_input: bool,
-}
-
 impl IgnoredFiles {
     pub fn matcher(&self) -> IgnoredPaths {
         // The trace of an imported run is untrusted, and may have any number of patterns.
@@ -109,12 +92,6 @@ impl Clues {
     pub const ITEMS_MAX: usize = 32;
 
     pub fn may_lead_to_advice(&self) -> bool {
-        !self.files.is_empty()
-            || !self.repositories.is_empty()
-            || self.entries.iter().any(|entry| entry.causes_misses)
-            || self
-                .variables
-                .iter()
-                .any(|variable| variable.keeps_changing)
+        !self.files.is_empty() || self.entries.iter().any(|entry| entry.causes_misses)
     }
 }

@@ -42,28 +42,6 @@ fn a_listing_records_what_counts_and_the_versions_of_packages() {
 }
 
 #[test]
-fn one_clue_is_enough_to_look_for_advice() {
-    let repository = Clues {
-        repositories: vec![TracedPath::new(".git")],
-        ..Clues::default()
-    };
-    assert!(repository.may_lead_to_advice());
-
-    for keeps_changing in [false, true] {
-        let variable = ChangedVariable {
-            name: "SESSION".to_owned(),
-            keeps_changing,
-            may_be_input: false,
-        };
-        let clues = Clues {
-            variables: vec![variable],
-            ..Clues::default()
-        };
-        assert_eq!(clues.may_lead_to_advice(), keeps_changing);
-    }
-}
-
-#[test]
 fn doubts_tell_an_update_from_an_incomplete_trace() {
     let log = TracedPath::new("log");
     let mut trace = Trace {

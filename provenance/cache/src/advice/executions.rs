@@ -178,7 +178,7 @@ impl Execution {
     /// The paths at or below which this execution's clues can lead to a pattern.
     fn scope(&self) -> Vec<TracedPath> {
         let clues = &self.clues;
-        let mut scope = [&clues.repositories[..], &clues.own_paths].concat();
+        let mut scope = clues.own_paths.clone();
         for file in &clues.files {
             // Files in a subdirectory may get a common pattern.
             let parent = file.path.as_path().parent();

@@ -1,8 +1,8 @@
 //! Suggests a line such as `cache: {ignore: [mlflow.db]}` for a step that keeps missing the cache.
 //!
-//! Workers leave clues in traces: files that a step changed in place, names that vary, variables
-//! that changed. This module loads them for a whole run, [`side_files`] decides which paths can be
-//! suggested, and [`syntax`] writes the line. The advice is only shown, and never applied.
+//! Workers leave clues in traces: files that a step changed in place, and names that vary. This
+//! module loads them for a whole run, [`side_files`] decides which paths can be suggested, and
+//! [`syntax`] writes the line. The advice is only shown, and never applied.
 
 mod executions;
 mod side_files;
@@ -13,7 +13,6 @@ mod tests;
 use dagmar_api::{RunService, ServiceBlobs};
 use dagmar_run_log::RunRecord;
 use dagmar_storage::{BlobSource, BlobStore, files};
-use dagmar_types::collections::SortedSet;
 use dagmar_types::error::Error;
 use dagmar_types::graph::{CachePolicy, Graph};
 use dagmar_types::ids::RunId;
@@ -33,7 +32,6 @@ pub struct CacheAdvice {
     /// The options in `line`: the present ones, and the additions below.
     policy: CachePolicy,
     pub paths: Vec<SuggestedPath>,
-    pub variables: Vec<String>,
     pub ignores_network: bool,
 }
 
@@ -116,29 +114,14 @@ fn advise_step(items: &[Execution], side_files: &[SideFile]) -> Option<CacheAdvi
     paths.dedup_by(|one, other| one.pattern == other.pattern);
 
     let ignores_network = !policy.allows_network() && items.iter().any(|item| item.used_network);
-    let misses = items.iter().filter(|item| item.has_missed);
-    let changed = Vec::from_iter(misses.flat_map(|item| &item.clues.variables));
-    let inputs = changed.iter().filter(|variable| variable.may_be_input);
-    let inputs = SortedSet::from_iter(inputs.map(|variable| &variable.name));
-
-    // A variable that has changed only once does not justify advice. If the step gets a line
-    // anyway, include the variable, so that the user need not edit the pipeline twice.
-    let needs_line = ignores_network || !paths.is_empty();
-    let variables: SortedSet<String> = changed
-        .iter()
-        .filter(|variable| needs_line || variable.keeps_changing)
-        .map(|variable| variable.name.clone())
-        .filter(|name| !inputs.contains(name))
-        .collect();
-    if !needs_line && variables.is_empty() {
+    if paths.is_empty() && !ignores_network {
         return None;
     }
 
-    add_sorted(
-        &mut policy.ignored_paths,
-        paths.iter().map(|path| &path.pattern),
-    );
-    add_sorted(&mut policy.ignored_variables, &variables);
+    let patterns = paths.iter().map(|path| path.pattern.clone());
+    policy.ignored_paths.extend(patterns);
+    policy.ignored_paths.sort_unstable();
+    policy.ignored_paths.dedup();
     policy.ignores_network |= ignores_network;
     // The compiler must accept the line.
     policy.verify().ok()?;
@@ -147,15 +130,8 @@ fn advise_step(items: &[Execution], side_files: &[SideFile]) -> Option<CacheAdvi
         line: String::new(),
         policy,
         paths,
-        variables: variables.into_iter().collect(),
         ignores_network,
     })
-}
-
-fn add_sorted<'a>(list: &mut Vec<String>, more: impl IntoIterator<Item = &'a String>) {
-    list.extend(more.into_iter().cloned());
-    list.sort_unstable();
-    list.dedup();
 }
 
 impl CacheAdvice {
@@ -175,7 +151,6 @@ impl CacheAdvice {
             "line": self.line,
             "cache": Json::from_iter(syntax::options(&self.policy)),
             "paths": Json::from_iter(self.paths.iter().map(path_json)),
-            "variables": self.variables,
             "network": self.ignores_network,
         })
     }

@@ -4,9 +4,8 @@
 //! without being a real input or output. The evidence comes from the steps' traces.
 //!
 //! A path is judged by how steps use it, never by the tool to which it belongs. It qualifies if it
-//! is a file that several writers keep adding to, a directory that they keep filling with new names,
-//! or a repository whose changes have had no effect. What a step only reads never qualifies, so an
-//! edited input is never suggested.
+//! is a file that several writers keep adding to, or a directory that they keep filling with new
+//! names. What a step only reads never qualifies, so an edited input is never suggested.
 
 use std::path::Path;
 
@@ -71,7 +70,6 @@ pub(super) fn find(
     };
     review.add_changed_files();
     review.add_varying_entries();
-    review.add_repositories();
 
     let patterns = review.patterns.iter().take(PATTERNS_MAX);
     let side_files = patterns.map(|(pattern, steps)| SideFile {
@@ -246,23 +244,6 @@ impl<'a> Review<'a> {
             }) && written.all(|path| varies(path) && !self.is_declared_output(path))
         };
         !matcher.is_empty() && self.executions.iter().all(is_unaffected)
-    }
-
-    fn add_repositories(&mut self) {
-        for execution in self.misses() {
-            for repository in &execution.clues.repositories {
-                // If a step of the run has fetched or committed, the repository is its output.
-                let references = repository.as_path().join("refs");
-                let mut written = self.executions.iter().flat_map(|other| &other.written);
-                if !written.any(|path| path.as_path().starts_with(&references)) {
-                    let pattern = pattern_of_name(repository.as_path());
-                    self.patterns
-                        .entry(pattern)
-                        .or_default()
-                        .insert(execution.step.clone());
-                }
-            }
-        }
     }
 
     fn suggestion(&self, pattern: &str) -> SuggestedPath {

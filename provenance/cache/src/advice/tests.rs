@@ -1,4 +1,4 @@
-use dagmar_storage::trace::{ChangedFile, ChangedVariable, FileOrigin, TracedPath, VaryingEntry};
+use dagmar_storage::trace::{ChangedFile, FileOrigin, TracedPath, VaryingEntry};
 use dagmar_types::artifact::PathPattern;
 use dagmar_types::time::Span;
 
@@ -107,26 +107,6 @@ fn a_directory_pattern_covers_no_real_input() {
     assert_eq!(with_reader("other"), ["a,b --ignore 'runs/**'"]);
     assert_eq!(with_reader("runs/0/config"), ["a,b --ignore 'runs/0/*/**'"]);
     assert_eq!(with_reader("runs/0/a/metrics"), NO_LINES);
-}
-
-#[test]
-fn a_variable_is_suggested_if_it_keeps_changing_without_effect() {
-    let with_variable = |mut execution: Execution, keeps_changing, may_be_input| {
-        execution.clues.variables.push(ChangedVariable {
-            name: "ID".to_owned(),
-            keeps_changing,
-            may_be_input,
-        });
-        lines(&[execution])
-    };
-    assert_eq!(with_variable(miss("a"), true, false), ["a --ignore-env ID"]);
-    assert_eq!(with_variable(miss("a"), true, true), NO_LINES);
-    assert_eq!(with_variable(miss("a"), false, false), NO_LINES);
-    let logging = updating("a", "db", FileOrigin::OtherWriter);
-    assert_eq!(
-        with_variable(logging, false, false),
-        ["a --ignore db --ignore-env ID"]
-    );
 }
 
 #[test]

@@ -16,37 +16,26 @@ use std::path::Path;
 use dagmar_environment::host::run_as;
 use dagmar_inputs::FileView;
 use dagmar_storage::hash_memo::FileStamp;
-use dagmar_storage::log_segments::{self, LogStream};
 use dagmar_storage::regular_file;
 use dagmar_storage::trace::{
-    ChangedFile, ChangedVariable, Clues, Doubt, FileOrigin, FileState, Input, Listing,
-    ListingFilter, Observation, Trace, TracedPath, VaryingEntry, inputs_at,
+    ChangedFile, Clues, Doubt, FileOrigin, FileState, Input, Listing, ListingFilter, Observation,
+    Trace, TracedPath, VaryingEntry, inputs_at,
 };
 use dagmar_tracer::{FileUpdate, IgnoreRules, SideFiles};
 use dagmar_types::artifact::{escape_wildcards, pattern_of_name};
-use dagmar_types::collections::SortedSet;
-use dagmar_types::data::{self, FileContent};
+use dagmar_types::data::FileContent;
 use dagmar_types::encoding;
-use dagmar_types::graph::FieldEffect;
-use dagmar_types::ids::{Digest, Sha256};
+use dagmar_types::ids::Digest;
 use dagmar_types::ignored_paths::{IgnoredPaths, database_of_journal};
-use dagmar_types::inherited_variables::is_kept_locally;
 use dagmar_types::inputs::StepInput;
 use dagmar_types::lease::Outcome;
-use dagmar_types::metadata::StepMetadata;
-use dagmar_types::output::OutputValue;
-use dagmar_types::value::Value;
 
-use super::contents::Installations;
 use super::data_amount;
 use super::key::Trial;
 use super::view::StepView;
 
 /// A larger file is not read to find out whether it has only grown.
 const GROWN_BYTES_MAX: u64 = 16 << 20;
-/// The name of a variable is searched in this many project files of at most this size.
-const SEARCHED_FILES_MAX: usize = 500;
-const SEARCHED_BYTES_MAX: u64 = 256 << 10;
 
 /// An execution that has succeeded.
 struct Execution<'a> {
@@ -79,7 +68,6 @@ impl Trial<'_> {
             is_first_execution: last.is_none(),
             files: files.collect(),
             own_paths: execution.own_paths(last.as_ref()),
-            stdout: execution.stdout_hash(),
             ..Clues::default()
         };
         if let Some(last) = &last {
@@ -99,12 +87,12 @@ impl Trial<'_> {
     }
 
     /// Leaves out the files in a copy of the project, which no other step sees, and those of git,
-    /// whose directory is judged as a whole.
+    /// which are never suggested.
     fn lasting_updates<'s>(&self, files: &'s SideFiles) -> impl Iterator<Item = &'s FileUpdate> {
         let updates = files.updates.iter();
         updates
             .filter(|update| self.is_in_place() || !update.path.is_in_project())
-            .filter(|update| repository_of(&update.path).is_none())
+            .filter(|update| !is_in_repository(&update.path))
     }
 
     /// The trace of the step's last execution, with all of its inputs.
@@ -119,7 +107,7 @@ impl Trial<'_> {
 
 impl Execution<'_> {
     fn compare_with(&self, last: &Trace, clues: &mut Clues) {
-        // After a real change, new names and a new result say nothing about side files.
+        // After a real change, new names and more data say nothing about side files.
         if !self.has_same_inputs(last) {
             return;
         }
@@ -139,35 +127,6 @@ impl Execution<'_> {
         clues
             .own_paths
             .retain(|path| !varying.matches(path.as_path()));
-
-        let has_same_result = self.has_same_result(last, clues.stdout);
-        if has_same_result {
-            clues.repositories = self.changed_repositories(last);
-        }
-
-        clues
-            .variables
-            .extend(self.changed_variables(last, has_same_result));
-    }
-
-    /// Returns the environment variables whose values differ from the last execution.
-    fn changed_variables(&self, last: &Trace, has_same_result: bool) -> Vec<ChangedVariable> {
-        let mut variables = Vec::new();
-        let changes = last.key.changes(&self.trace.key);
-        let names = changes
-            .iter()
-            .filter_map(|change| variable_of(&change.input));
-        let code = OnceCell::new();
-        for name in names.take(Clues::ITEMS_MAX) {
-            let is_in_code = || contains_word(code.get_or_init(|| self.code()), name);
-            variables.push(ChangedVariable {
-                name: name.to_owned(),
-                keeps_changing: last.clues.variables.iter().any(|old| old.name == name),
-                // Basic settings, such as `PATH` and thread counts, can affect any program.
-                may_be_input: !has_same_result || is_kept_locally(name) || is_in_code(),
-            });
-        }
-        variables
     }
 
     fn changed_file(&self, update: &FileUpdate, last: Option<&Trace>) -> ChangedFile {
@@ -286,16 +245,13 @@ impl Execution<'_> {
         let file = database_of_journal(path.as_path()).unwrap_or(path.as_path());
         let is_updated =
             |update: &FileUpdate| update.before.is_some() && update.path.as_path() == file;
-        repository_of(path).is_some() || self.side_files.updates.iter().any(is_updated)
+        is_in_repository(path) || self.side_files.updates.iter().any(is_updated)
     }
 
     /// Whether nothing differs from the last execution, apart from variables and possible side files.
     fn has_same_inputs(&self, last: &Trace) -> bool {
         let changes = last.key.changes(&self.trace.key);
-        if changes
-            .iter()
-            .any(|change| variable_of(&change.input).is_none())
-        {
+        if changes.iter().any(|change| !is_variable(&change.input)) {
             return false;
         }
         self.trace.inputs.iter().all(|input| {
@@ -313,89 +269,10 @@ impl Execution<'_> {
         })
     }
 
-    fn has_same_result(&self, last: &Trace, stdout: Option<Digest>) -> bool {
-        let values = result_values(&self.outcome.outputs, &self.outcome.metadata);
-        let last_values = last
-            .result
-            .as_ref()
-            .map(|result| result_values(&result.outputs, &result.metadata));
-        if values != last_values.unwrap_or_default() {
-            return false;
-        }
-        let mut has_result = !values.is_empty();
-        for write in &self.trace.writes {
-            if write.state.hash().is_some()
-                && !self.may_be_side_file(&write.path)
-                && let Some(earlier) = last.written_state(&write.path)
-            {
-                if *earlier != write.state {
-                    return false;
-                }
-                has_result = true;
-            }
-        }
-        // Printed text often has times in it, so it counts only if the step has nothing else.
-        has_result || self.has_same_renamed_files(last) || stdout == last.clues.stdout
-    }
-
-    /// Whether the step wrote files under new names, and the last execution wrote all their contents.
-    fn has_same_renamed_files(&self, last: &Trace) -> bool {
-        let earlier =
-            SortedSet::from_iter(last.writes.iter().filter_map(|write| write.state.hash()));
-        let writes = self.trace.writes.iter();
-        let renamed: SortedSet<Digest> = writes
-            .filter(|write| last.written_state(&write.path).is_none())
-            .filter(|write| !self.may_be_side_file(&write.path))
-            .filter_map(|write| write.state.hash())
-            .filter(|hash| *hash != Digest::of(b""))
-            .collect();
-        !renamed.is_empty() && renamed.is_subset(&earlier)
-    }
-
-    fn stdout_hash(&self) -> Option<Digest> {
-        let directory = self.trial.workspaces.logs()?.directory();
-        let mut hasher = Sha256::new();
-        if let Some(range) = &self.outcome.log {
-            let read = log_segments::read(&directory, range.fence, range, &mut |text| {
-                if text.stream == LogStream::Stdout {
-                    hasher.update(text.bytes);
-                }
-            });
-            read.ok()?;
-        }
-        Some(hasher.finish())
-    }
-
-    /// Returns the `.git` directories in which the step has read other content than last time.
-    fn changed_repositories(&self, last: &Trace) -> Vec<TracedPath> {
-        let mut changed = SortedSet::new();
-        for input in &self.trace.inputs {
-            if let Some(repository) = repository_of(&input.path)
-                && let Some(earlier) = input_at(last, &input.path)
-                && earlier.observed.hash() != input.observed.hash()
-            {
-                changed.insert(repository);
-            }
-        }
-
-        // A repository in a subdirectory is data, and one to which the step commits is its output.
-        changed.retain(|repository| {
-            let is_nested = repository.is_relative() && *repository != Path::new(".git");
-            let references = TracedPath::new(repository.join("refs"));
-            let mut writes = self.trace.writes.iter();
-            !is_nested && !writes.any(|write| is_below(&write.path, &references))
-        });
-        changed
-            .into_iter()
-            .take(Clues::ITEMS_MAX)
-            .map(TracedPath::new)
-            .collect()
-    }
-
     /// Detects a file or directory that gets a new name in each run, such as `run-17.log`. Returns
     /// None unless the last execution wrote a similar entry that this one has not written.
     fn varying_entry(&self, path: &TracedPath, last: &Trace) -> Option<VaryingEntry> {
-        if last.written_state(path).is_some() || repository_of(path).is_some() {
+        if last.written_state(path).is_some() || is_in_repository(path) {
             return None;
         }
         let parent = path.as_path().parent()?;
@@ -445,32 +322,6 @@ impl Execution<'_> {
                 && matcher.matches_entry(entry.as_path(), name.is_directory())
         })
     }
-
-    /// The text of the step's definition and of the small project files that it has read.
-    fn code(&self) -> Vec<String> {
-        let mut texts = Vec::new();
-        for field in self.trial.start.task.fields() {
-            if field.effect == FieldEffect::Computation {
-                texts.push(field.value.raw_json().to_owned());
-            }
-        }
-
-        let mut installations = Installations::new(self.trial.project);
-        let inputs = self.trace.inputs.iter();
-        let files = inputs
-            .filter(|input| input.path.is_in_project() && input.observed.hash().is_some())
-            .filter(|input| !self.may_be_side_file(&input.path))
-            .filter(|input| !installations.contains(&input.path));
-        for input in files.take(SEARCHED_FILES_MAX) {
-            let location = self.trial.project.join(input.path.as_path());
-            if let Ok(file) = run_as::impersonate(|| regular_file::open(&location))
-                && let Ok(bytes) = regular_file::read(file, SEARCHED_BYTES_MAX)
-            {
-                texts.extend(String::from_utf8(bytes));
-            }
-        }
-        texts
-    }
 }
 
 fn earlier_amount(last: &Trace, path: &TracedPath) -> Option<u64> {
@@ -489,28 +340,17 @@ fn file_version_entry(path: &TracedPath, version: FileStamp) -> Digest {
     Digest::of(&bytes)
 }
 
-/// The name of an inherited or passed variable. Those under `env` are part of the pipeline.
-fn variable_of(part: &StepInput) -> Option<&str> {
+/// Whether it is an inherited or passed variable. Those under `env` are part of the pipeline.
+fn is_variable(part: &StepInput) -> bool {
     match part {
-        StepInput::Variable(name) if !name.starts_with("DAGMAR_") => Some(name),
-        StepInput::Definition(field) => field.strip_prefix("pass_env."),
-        _ => None,
+        StepInput::Variable(name) => !name.starts_with("DAGMAR_"),
+        StepInput::Definition(field) => field.starts_with("pass_env."),
+        _ => false,
     }
 }
 
-fn result_values(outputs: &[OutputValue], metadata: &StepMetadata) -> Vec<Value> {
-    let parameters = outputs.iter().map(|output| data::identity(&output.value));
-    let metrics = metadata.metrics.last_values.values();
-    parameters
-        .chain(metrics.map(|last| Value::from_raw_json(last.json.as_str())))
-        .collect()
-}
-
-/// The `.git` directory that holds a path.
-fn repository_of(path: &TracedPath) -> Option<&Path> {
-    path.as_path()
-        .ancestors()
-        .find(|above| above.ends_with(".git"))
+fn is_in_repository(path: &TracedPath) -> bool {
+    path.as_path().iter().any(|name| name == ".git")
 }
 
 fn is_below(path: &TracedPath, directory: &TracedPath) -> bool {
@@ -556,13 +396,6 @@ fn full_listing<'t>(trace: &'t Trace, directory: &TracedPath) -> Option<&'t List
         Observation::Listing(listing) if listing.filter == ListingFilter::All => Some(listing),
         _ => None,
     })
-}
-
-fn contains_word(texts: &[String], word: &str) -> bool {
-    let is_separator = |character: char| !character.is_alphanumeric() && character != '_';
-    texts
-        .iter()
-        .any(|text| text.split(is_separator).any(|found| found == word))
 }
 
 /// A pattern for two generated names, such as `run-*.log`. It keeps the leading words and the
