@@ -4,7 +4,6 @@
 //! The settings, the parameters and the files of a version are each reduced to a map by name, and
 //! the old map is compared with the new one.
 
-use dagmar_diff::recorded_run::state_of;
 use dagmar_run_log::Submission;
 use dagmar_run_log::definition_changes::{DefinitionChange, compare_definitions};
 use dagmar_storage::trace::FileState;
@@ -267,7 +266,7 @@ fn files(
     let states = snapshot
         .entries()
         .iter()
-        .map(|entry| (display_path(&entry.path), state_of(entry)));
+        .map(|entry| (display_path(&entry.path), FileState::of(entry)));
     Ok(states
         .filter(|(_, state)| *state != FileState::Directory)
         .collect())

@@ -9,6 +9,7 @@ use std::path::Path;
 use dagmar_proto::v1::{self, CauseKind};
 use dagmar_run_log::Submission;
 use dagmar_storage::BlobSource;
+use dagmar_storage::trace::FileState;
 use dagmar_storage::tree::{Entry, Tree};
 use dagmar_types::data::display_path;
 use dagmar_types::error::Error;
@@ -19,7 +20,6 @@ use super::reads::describe_state;
 use super::{text, to_message};
 use crate::compare::Difference;
 use crate::recorded_run::recorded_inputs::{CredentialPaths, if_available};
-use crate::recorded_run::state_of;
 
 const FILES_MAX: usize = 100;
 
@@ -72,7 +72,7 @@ fn compare(
     let values = if is_credential {
         [None, None]
     } else {
-        entries.map(|entry| describe_state(&state_of(entry?)))
+        entries.map(|entry| describe_state(&FileState::of(entry?)))
     };
     let name = display_path(path);
     Ok(v1::Cause {

@@ -34,7 +34,7 @@ pub use preconditions::{Precondition, Prior};
 pub use side_files::{ChangedFile, Clues, FileOrigin, IgnoredFiles, VaryingEntry};
 
 use crate::metered::{self, MeteredRecord};
-use crate::tree::Tree;
+use crate::tree::{Entry, EntryKind, Tree};
 use crate::{BlobSource, Charge};
 
 /// Any import may create this directory, so it does not count in listings (guarantee C23).
@@ -392,6 +392,21 @@ impl Observation {
 }
 
 impl FileState {
+    /// What a step finds where the entry of a tree is unpacked.
+    pub fn of(entry: &Entry) -> FileState {
+        match &entry.kind {
+            EntryKind::File(file) => FileState::File {
+                hash: file.hash,
+                size: file.size,
+                is_executable: file.is_executable,
+            },
+            EntryKind::Link(target) => {
+                FileState::Link(target.as_os_str().as_encoded_bytes().to_vec())
+            }
+            EntryKind::EmptyDir => FileState::Directory,
+        }
+    }
+
     /// Whether this recorded state is the `current` one. A credential file cannot be compared
     /// without the `salt`, in which case the result is None.
     pub fn matches(&self, current: &FileState, salt: Option<&Salt>) -> Option<bool> {

@@ -16,9 +16,7 @@ use dagmar_automation::deployment::{ChildBuild, InputFlaw};
 use dagmar_daemon::clock;
 use dagmar_diff::compare::Difference;
 use dagmar_diff::recorded_run::images::{self, ImagesByName};
-use dagmar_diff::recorded_run::{
-    RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of, state_of,
-};
+use dagmar_diff::recorded_run::{RecordedRun, Snapshots, WriteIndex, WriteOrigin, period_of};
 use dagmar_inputs::inferred::{is_python, python_function};
 use dagmar_inputs::{FileView, LiveFiles, without_dots};
 use dagmar_interpreter::retry::{
@@ -687,8 +685,8 @@ fn changed_files(
     for old in earlier {
         for entry in old.entries().iter().chain(current.entries()) {
             let path = &*entry.path;
-            let states =
-                [&**old, current].map(|tree| tree.get(path).map_or(FileState::Absent, state_of));
+            let states = [&**old, current]
+                .map(|tree| tree.get(path).map_or(FileState::Absent, FileState::of));
             let [before, now] = &states;
             if before == now || states.contains(&FileState::Directory) {
                 continue;

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry::{Occupied, Vacant};
 use std::path::Path;
 
-use dagmar_diff::recorded_run::{WriteIndex, state_of};
+use dagmar_diff::recorded_run::WriteIndex;
 use dagmar_inputs::{Comparison, FileView, LiveFiles, passes_test, stored_source, without_ignored};
 use dagmar_storage::BlobSource;
 use dagmar_storage::trace::{
@@ -88,7 +88,7 @@ impl FileView for CurrentFiles<'_> {
 fn state_in(snapshot: &Tree, path: &Path) -> FileState {
     // A snapshot has no entry for the project itself, nor for a directory that has content.
     match snapshot.below(path).first() {
-        Some(entry) if *entry.path == *path => state_of(entry),
+        Some(entry) if *entry.path == *path => FileState::of(entry),
         Some(_) => FileState::Directory,
         None if path == Path::new("") => FileState::Directory,
         None => FileState::Absent,
@@ -102,7 +102,7 @@ fn list_in(snapshot: &Tree, directory: &Path) -> Vec<EntryName> {
         let entry_type = if components.next().is_some() {
             EntryType::Directory
         } else {
-            EntryType::of(&state_of(entry))
+            EntryType::of(&FileState::of(entry))
         };
         Some(EntryName::new(name, entry_type))
     });

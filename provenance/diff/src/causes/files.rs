@@ -20,7 +20,6 @@ use super::trace_pair::TracePair;
 use super::{Search, TEXT_DIFFS_MAX, Texts};
 use crate::compare::Difference;
 use crate::reads::{FileChange, describe_state};
-use crate::recorded_run::state_of;
 use crate::text;
 
 /// For each side, the roots of the trees that may hold its version of a file.
@@ -137,7 +136,7 @@ impl Search<'_> {
         path: &Path,
         entries: [Option<&Entry>; 2],
     ) -> Result<(), Error> {
-        let states = entries.map(|entry| Some(entry.map_or(FileState::Absent, state_of)));
+        let states = entries.map(|entry| Some(entry.map_or(FileState::Absent, FileState::of)));
         let blobs = self.blobs;
         let read = |side: usize, _| match entries[side].and_then(Entry::content) {
             Some(content) => text::read(blobs, content),

@@ -24,7 +24,6 @@ use super::list::Blame;
 use crate::compare::Difference;
 use crate::reads::{FileChange, Reads};
 use crate::recorded_run::recorded_inputs::{self, if_available};
-use crate::recorded_run::state_of;
 use crate::results::ignored_patterns;
 use crate::{ITEMS_MAX, text};
 
@@ -232,7 +231,7 @@ pub(crate) fn changed_entries([left, right]: [&Tree; 2]) -> Vec<(&Path, [Option<
     let pairs = paths.map(|path| (path, [left.get(path), right.get(path)]));
     let state = |entry: Option<&Entry>| {
         entry
-            .map(state_of)
+            .map(FileState::of)
             .filter(|state| *state != FileState::Directory)
     };
 

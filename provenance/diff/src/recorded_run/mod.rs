@@ -46,7 +46,7 @@ use dagmar_types::graph::{Composite, Graph};
 use dagmar_types::ids::{Digest, RunId};
 pub use steps::{STEPS_IN_MEMORY_MAX, Steps};
 pub use tasks::RecordedTask;
-pub use writes::{FileWrite, WriteIndex, WriteOrigin, period_of, state_of};
+pub use writes::{FileWrite, WriteIndex, WriteOrigin, period_of};
 
 use crate::recorded_run::recorded_inputs::{CredentialPaths, if_available};
 

@@ -5,7 +5,6 @@
 //! files of the steps that it keeps.
 
 use std::ops::RangeInclusive;
-use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -13,7 +12,7 @@ use dagmar_api::steps::TaskIndex;
 use dagmar_inputs::working_directory;
 use dagmar_run_log::{NodeRecord, NodeStatus};
 use dagmar_storage::trace::{FileState, Prior, Trace, TracedPath};
-use dagmar_storage::tree::{Entry, EntryKind};
+use dagmar_storage::tree::Entry;
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::error::Error;
 use dagmar_types::graph::Task;
@@ -120,7 +119,7 @@ impl WriteIndex {
         let directory: Arc<Path> = task.map(working_directory).unwrap_or_default().into();
         for entry in run.artifacts(step)? {
             let path = TracedPath::new(directory.join(&entry.path));
-            let state = state_of(&entry);
+            let state = FileState::of(&entry);
             self.add(
                 step,
                 path,
@@ -246,16 +245,4 @@ pub fn period_of(step: &NodeRecord) -> RangeInclusive<WallTime> {
     step.attempts.last().map_or(BEFORE_ALL_ATTEMPTS, |last| {
         last.started_at..=WallTime(last.started_at.0.saturating_add_unsigned(last.duration.0))
     })
-}
-
-pub fn state_of(entry: &Entry) -> FileState {
-    match &entry.kind {
-        EntryKind::File(file) => FileState::File {
-            hash: file.hash,
-            size: file.size,
-            is_executable: file.is_executable,
-        },
-        EntryKind::Link(target) => FileState::Link(target.as_os_str().as_bytes().to_vec()),
-        EntryKind::EmptyDir => FileState::Directory,
-    }
 }

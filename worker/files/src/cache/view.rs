@@ -10,7 +10,7 @@ use dagmar_environment::host::run_as;
 use dagmar_environment::task::variables::PINNED_MODULES;
 use dagmar_inputs::{FileView, LiveFiles, stored_source};
 use dagmar_storage::trace::{EntryName, EntryType, FileState, TracedPath, Write, list_directory};
-use dagmar_storage::tree::{Entry, EntryKind, Tree};
+use dagmar_storage::tree::Tree;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::ids::Digest;
 
@@ -141,19 +141,8 @@ impl PredictedFiles {
 
     /// Predicts that a tree is unpacked in a directory of the project.
     pub fn unpack(&mut self, tree: &Tree, directory: &Path) {
-        for Entry { path, kind } in tree.entries() {
-            let state = match kind {
-                EntryKind::File(content) => FileState::File {
-                    hash: content.hash,
-                    size: content.size,
-                    is_executable: content.is_executable,
-                },
-                EntryKind::Link(target) => {
-                    FileState::Link(target.as_os_str().as_encoded_bytes().to_vec())
-                }
-                EntryKind::EmptyDir => FileState::Directory,
-            };
-            self.set(&directory.join(path), state);
+        for entry in tree.entries() {
+            self.set(&directory.join(&entry.path), FileState::of(entry));
         }
     }
 
