@@ -169,7 +169,7 @@ impl<'a> PackageCheck<'a> {
             let changed = files
                 .sources
                 .iter()
-                .find(|file| hash_in(old, file) != hash_in(new, file));
+                .find(|file| old.resolve_hash(file) != new.resolve_hash(file));
             files.changed_source = changed.cloned();
         }
         files.newest_unrecorded_source = unrecorded
@@ -344,8 +344,4 @@ impl<'a> PackageCheck<'a> {
         let bytes = if_available(ContentReader::new(self.blobs).read(content))?;
         Ok(bytes.map(|bytes| String::from_utf8_lossy(&bytes).into_owned()))
     }
-}
-
-fn hash_in(snapshot: &Tree, file: &Path) -> Option<Digest> {
-    Some(snapshot.resolve_file(file)?.hash)
 }

@@ -234,6 +234,10 @@ impl Tree {
         self.get(&self.follow_links(path)?)?.content()
     }
 
+    pub fn resolve_hash(&self, path: &Path) -> Option<Digest> {
+        Some(self.resolve_file(path)?.hash)
+    }
+
     /// The path without links. None if links form a loop, or make it too long.
     pub fn follow_links(&self, path: &Path) -> Option<PathBuf> {
         let mut path = path.to_owned();

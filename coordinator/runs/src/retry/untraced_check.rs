@@ -75,7 +75,7 @@ impl<'a> UntracedCheck<'a> {
     /// Such a file may be an output of the command that names it, as in `sort raw.csv -o clean.csv`.
     /// False if it has changed again since.
     fn has_changed_during_run(&self, name: &Path, trees: [&Tree; 2]) -> bool {
-        let [before, now] = trees.map(|tree| tree.resolve_file(name).map(|file| file.hash));
+        let [before, now] = trees.map(|tree| tree.resolve_hash(name));
         let target = trees[0].follow_links(name);
         let path = target.as_deref().unwrap_or(name);
         let record = &self.run.record;

@@ -178,7 +178,7 @@ fn inputs_of(
     match &task.function {
         Function::Process(TaskCommand::Notebook(notebook)) => {
             let path = without_dots(&directory.join(&notebook.path));
-            if let Some(hash) = hash_of(tree, &path) {
+            if let Some(hash) = tree.resolve_hash(&path) {
                 inputs.add(
                     StepInput::source(&path, None),
                     Evidence::Inferred,
@@ -206,7 +206,7 @@ fn inputs_of(
         }
     }
     for path in files {
-        if let Some(hash) = hash_of(tree, &path) {
+        if let Some(hash) = tree.resolve_hash(&path) {
             inputs.add(
                 StepInput::File(path),
                 Evidence::Inferred,
@@ -258,17 +258,13 @@ fn python_files(tree: &Tree) -> Vec<(PathBuf, Digest)> {
         }
     }
 
-    let with_hash = |path: PathBuf| hash_of(tree, &path).map(|hash| (path, hash));
+    let with_hash = |path: PathBuf| tree.resolve_hash(&path).map(|hash| (path, hash));
     paths.retain(|path| is_python(path));
     paths.into_iter().filter_map(with_hash).collect()
 }
 
 pub fn is_python(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == "py")
-}
-
-fn hash_of(tree: &Tree, path: &Path) -> Option<Digest> {
-    tree.resolve_file(path).map(|file| file.hash)
 }
 
 /// The module and the name of a task's function, if the code that it reaches can be inferred.
