@@ -28,7 +28,7 @@ use dagmar_types::context::{ProjectEdit, RunContext};
 use dagmar_types::error::{Error, shell_quote};
 use dagmar_types::ids::Digest;
 use dagmar_types::ignored_paths::IgnoredPaths;
-use dagmar_types::inputs::ChangeKind;
+use dagmar_types::inputs::{ChangeKind, StepInput};
 use dagmar_types::step_path::wildcard_path;
 
 use super::generated_names::are_names_ignored;
@@ -746,9 +746,12 @@ fn is_same_observation(recorded: &Observation, observed: &Observation) -> Option
 impl Finding {
     fn caveat(self, files: &SortedSet<TracedPath>) -> Caveat {
         use CaveatKind::{Contaminated, MissingInput, NotCompared, OtherInput};
-        let paths = list(files.iter().map(|file| match file.to_string() {
-            name if name == "." => "the list of the project's files".to_owned(),
-            name => name,
+        let paths = list(files.iter().map(|file| {
+            if file.as_path().as_os_str().is_empty() {
+                format!("the {}", StepInput::File(PathBuf::new()))
+            } else {
+                file.to_string()
+            }
         }));
         match self {
             Finding::Contaminated => {
