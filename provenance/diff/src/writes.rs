@@ -8,7 +8,7 @@
 
 use std::path::Path;
 
-use dagmar_storage::trace::{Doubt, FileState, Input, Observation, Trace, TracedPath};
+use dagmar_storage::trace::{Doubt, FileState, Input, Observation, Trace, TracedPath, inputs_at};
 use dagmar_types::collections::SortedSet;
 
 /// A file that the two executions have left in different states, or may have.
@@ -123,11 +123,8 @@ pub fn is_empty_outside_file(path: &TracedPath, state: &FileState) -> bool {
 pub fn observations<'i>(
     inputs: &'i [Input],
     path: &TracedPath,
-) -> impl Iterator<Item = &'i Observation> + use<'i> {
-    let rest = &inputs[inputs.partition_point(|input| input.path < *path)..];
-    rest[..rest.partition_point(|input| input.path == *path)]
-        .iter()
-        .map(|input| &input.observed)
+) -> impl Iterator<Item = &'i Observation> {
+    inputs_at(inputs, path).map(|input| &input.observed)
 }
 
 #[cfg(test)]

@@ -705,10 +705,7 @@ impl Baseline<'_> {
         Some(self.snapshot.get(path)?.content()?.hash)
     }
 
-    fn observations<'s>(
-        &'s self,
-        path: &TracedPath,
-    ) -> impl Iterator<Item = &'s Observation> + use<'s> {
+    fn observations<'s>(&'s self, path: &TracedPath) -> impl Iterator<Item = &'s Observation> {
         let own = self.trace.map_or(&[][..], |trace| &trace.inputs);
         observations(own, path).chain(observations(&self.shared.inputs, path))
     }
