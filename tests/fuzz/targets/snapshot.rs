@@ -4,7 +4,7 @@ use dagmar_state_machine::State;
 use dagmar_types::envelope::{EnvelopeKind, HEADER_BYTES, seal};
 
 /// The rule level of [`GOLDEN_SNAPSHOT`], which is also the version of its envelope.
-pub const LEVEL: u16 = 11;
+pub const LEVEL: u16 = 12;
 /// One chunk in its envelope.
 pub const GOLDEN_SNAPSHOT: &[u8] = include_bytes!("../../golden/files/snapshot-v12.bin");
 

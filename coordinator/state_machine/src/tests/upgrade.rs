@@ -44,7 +44,7 @@ fn an_unknown_rule_set_is_refused() {
         Ruleset::from_overrides(LEVEL, &current.overrides()),
         Some(current)
     );
-    assert_eq!(Ruleset::from_overrides(11, &[]), Some(Ruleset::baseline()));
+    assert_eq!(Ruleset::from_overrides(12, &[]), Some(Ruleset::baseline()));
     assert_eq!(
         Ruleset::from_overrides(LEVEL + 1, &[]),
         None,
