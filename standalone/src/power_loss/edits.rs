@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 use dagmar_daemon::clock;
 use dagmar_diff::recorded_run::RecordedRun;
+use dagmar_files::EDITS_DIR;
 use dagmar_run_log::NodeStatus;
 use dagmar_storage::{files, hash, regular_file};
 use dagmar_submission::code_snapshot::list_paths;
@@ -25,7 +26,6 @@ use walkdir::{DirEntry, WalkDir};
 use crate::Project;
 use crate::overwrite_checks::modified_at;
 
-const EDITS_DIR: &str = "edits";
 const BOOT_ID_FILE: &str = "/proc/sys/kernel/random/boot_id";
 /// The limit for the copies of one `resume`.
 const COPIED_BYTES_MAX: u64 = 1 << 30;
@@ -255,8 +255,8 @@ pub(crate) fn review_copies(project: &Project, run: &RunId) -> Option<String> {
 
     let names = list_paths(overwritten)?;
     Some(format!(
-        "{names} changed after the run was resumed; in case you had edited them, the earlier \
-         versions are in {}",
+        "{names} changed during the run; in case you had edited them, the earlier versions are \
+         in {}",
         directory.display()
     ))
 }

@@ -317,3 +317,27 @@ steps:
         "{output:?}"
     );
 }
+
+#[test]
+fn get_keeps_a_copy_of_a_replaced_file_that_the_catalog_lacks() {
+    let project = TestProject::with(
+        r"
+steps:
+  make:
+    command: mkdir out; echo auto > out/labels; echo one > out/a; echo two > out/b
+    catalog: {put: [out]}
+  edit: {needs: [make], command: echo hand >> out/labels; cp out/a out/b}
+  check: {needs: [edit], command: cat out/labels out/b, catalog: {get: [out]}}
+",
+    );
+    let run = project.dagmar(&["run", "--run-id", "r"]);
+    assert_eq!(project.dagmar(&["logs", "r/check"]).out, "auto\ntwo\n");
+    assert!(
+        run.err.contains("out/labels changed during the run"),
+        "{run:?}"
+    );
+
+    let copies = format!(".dagmar/edits/r/{}/out", project.list(".dagmar/edits/r")[0]);
+    assert_eq!(project.list(&copies), ["labels"]);
+    assert_eq!(project.read(&format!("{copies}/labels")), "auto\nhand\n");
+}

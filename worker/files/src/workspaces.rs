@@ -53,6 +53,7 @@ use super::fetching::{Fetches, StorageSettings};
 use super::matches::Matches;
 use super::outages::{StoreWaits, is_outage};
 use super::project_copy::ProjectCopy;
+use super::replaced_files::ReplacedFiles;
 use super::returned_data::ReturnedDataWriter;
 use super::shared_inputs::{InputGuard, SharedInputs};
 use super::spare_copies::SpareCopies;
@@ -419,8 +420,11 @@ impl Workspaces {
                 && Matches::new(pattern, &directory)
                     .is_ok_and(|mut matches| matches.next().is_some())
         };
+        let replaced = ReplacedFiles::new(&self.root, self.store()?, &start.name.run_id);
+        let save = |name: &Path, location: &Path| replaced.save(name, location);
         let unpacker = if is_in_place {
             Unpacker {
+                before_replacing: Some(&save),
                 hashes: Some(&self.artifact_hashes),
                 ..Unpacker::new(self, Existing::ReplaceFiles)
             }

@@ -11,12 +11,12 @@
 //! Hashes and locations come from the listing of a stored directory. A listing is a tree whose
 //! nodes are blobs too, and whose leaves describe the files.
 
-use std::cell::OnceCell;
 use std::collections::{HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::sync::OnceLock;
 
 use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::{Code, Error};
@@ -186,14 +186,14 @@ fn read_error(blob: Digest) -> impl Fn(io::Error) -> Error {
 /// Only listings say what is in a pack, so the first search for a packed file reads all of them.
 pub struct StoredContents<'a> {
     store: &'a BlobStore,
-    packed: OnceCell<HashMap<Digest, FileContent>>,
+    packed: OnceLock<HashMap<Digest, FileContent>>,
 }
 
 impl<'a> StoredContents<'a> {
     pub fn new(store: &'a BlobStore) -> Self {
         StoredContents {
             store,
-            packed: OnceCell::new(),
+            packed: OnceLock::new(),
         }
     }
 

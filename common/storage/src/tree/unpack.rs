@@ -44,7 +44,11 @@ pub struct Unpacker<'a> {
     pub modified: Option<SystemTime>,
     /// Saves reading the files that are in the directory already, if it knows them.
     pub hashes: Option<&'a FileHashes>,
+    pub before_replacing: Option<FileHook<'a>>,
 }
+
+/// Gets the path of a regular file in the tree, and its location on disk.
+pub type FileHook<'a> = &'a (dyn Fn(&Path, &Path) -> Result<(), Error> + Sync);
 
 impl<'a> Unpacker<'a> {
     pub fn new(source: &'a dyn BlobSource, existing: Existing) -> Self {
@@ -53,6 +57,7 @@ impl<'a> Unpacker<'a> {
             existing,
             modified: None,
             hashes: None,
+            before_replacing: None,
         }
     }
 
@@ -414,6 +419,11 @@ impl Job<'_> {
     ) -> Result<(), Error> {
         let reason = match (self.options.existing, obstacle) {
             (Existing::ReplaceAll, _) | (Existing::ReplaceFiles, Obstacle::OtherContent) => {
+                if let Some(hook) = self.options.before_replacing
+                    && fs::symlink_metadata(location).is_ok_and(|found| found.is_file())
+                {
+                    hook(path, location)?;
+                }
                 return Ok(());
             }
             (_, Obstacle::OtherType) => "one is a file and the other is a directory",
