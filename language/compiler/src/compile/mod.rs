@@ -256,6 +256,7 @@ impl Lowering {
     /// Composites are numbered in pre-order.
     fn add_composite(&mut self, spec: CompositeSpec<'_>, report: &mut Report<'_>) -> CompositeNo {
         output_conflicts::check_branches(&spec, report);
+        output_conflicts::check_items(&spec, report);
         let index = self.graph.composites.len();
         self.graph.composites.push(spec.composite);
 

@@ -251,10 +251,10 @@ codes! {
     MaskedFailure = "E0207",
     fix: "For cleanup, use `when: always()` on the target instead.";
 
-    /// Two steps that can run in any order return the same name, so downstream steps see only one
-    /// of the values.
-    ConflictingReturns = "E0208",
-    fix: "Give the outputs different names.";
+    /// Two steps that can run in any order return the same name, or put the same path, so downstream
+    /// steps see only one of the results.
+    ConflictingOutputs = "E0208",
+    fix: "Give the outputs different names. In a map, put a path with the item in it, such as `out/${item}.csv`.";
 
     /// The mocked executor has a patch for a task that the pipeline does not have.
     UnusedPatch = "E0209",
@@ -301,7 +301,7 @@ impl DiagnosticCode {
     pub(crate) fn is_about_order(self) -> bool {
         matches!(
             self,
-            DiagnosticCode::Unreachable | DiagnosticCode::ConflictingReturns
+            DiagnosticCode::Unreachable | DiagnosticCode::ConflictingOutputs
         )
     }
 }

@@ -342,6 +342,32 @@ fn an_unreachable_step_may_lead_into_a_chain() {
 }
 
 #[test]
+fn unordered_steps_and_items_that_put_one_path_get_a_warning() {
+    let help = "(later steps can get the wrong version of a file; put only paths that no other step \
+                or item writes, or return each file as a value)";
+    let steps = |needs: &str| {
+        format!(
+            "steps:\n  a: {{command: ls, catalog: {{put: [out]}}}}\n  \
+             b: {{command: ls, needs: [{needs}], catalog: {{put: [out/]}}}}\n"
+        )
+    };
+    let both =
+        format!("3:3 E0208 `a` and `b` both put `out`, and neither depends on the other {help}");
+    check(&steps(""), &[&both]);
+    check(&steps("a"), &[]);
+
+    let map = |path: &str| {
+        format!(
+            "parameters: {{xs: [1]}}\nsteps:\n  m:\n    type: map\n    iterate_on: xs\n    iterate_as: x\n    \
+             branch:\n      steps:\n        fit: {{command: ls, catalog: {{put: ['{path}']}}}}\n"
+        )
+    };
+    let every = format!("9:9 E0208 every item of the map puts `out` {help}");
+    check(&map("out"), &[&every]);
+    check(&map("out/${x}.csv"), &[]);
+}
+
+#[test]
 fn unordered_steps_that_return_one_name_get_a_warning() {
     let step = |name: &str, rest: &str| format!("  {name}: {{command: ls, returns: [x]{rest}}}\n");
     let both = "both return `x`, and neither depends on the other (later steps see only one of the \
