@@ -20,7 +20,6 @@ use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::Code;
 use dagmar_types::graph::Catalog;
 use dagmar_types::lease::{ExitReason, TrialStatus};
-use dagmar_types::output::OutputValue;
 use dagmar_types::scope::FileEntry;
 use dagmar_types::scope::{Scope, ValueView};
 use dagmar_types::time::{Span, WallTime};
