@@ -8,6 +8,7 @@ mod commands;
 mod errors;
 mod keys;
 mod markdown;
+mod mentions;
 mod python_keys;
 mod variables;
 
