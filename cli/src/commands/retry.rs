@@ -30,7 +30,7 @@ use crate::{render, source};
 #[derive(Clone, Debug, Args)]
 pub struct RetryArguments {
     /// Run to retry: an ID, a unique prefix, @latest, @failed, or PIPELINE@PARTITION for the latest
-    /// build of a partition
+    /// run of a partition
     #[arg(add = runs())]
     run: String,
     /// Pipeline file to use [default: the run's pipeline file]
