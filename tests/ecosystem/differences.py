@@ -73,9 +73,10 @@ def allowed(mode: Mode) -> dict[str, list[str]]:
         "Pinned modules": [],
         "Warm starts": _WARM + preloaded if mode.warm else [],
         "Short calls": _SHORT_CALLS if mode.shares_short_calls else [],
-        "`reuse` and class tasks": ["private descriptor *"] if mode.is_resident else [],
+        "`reuse: true` and class tasks": ["private descriptor *"] if mode.is_resident else [],
         "Traced and cached steps": traced if mode.is_traced else [],
-        # No mode has a tracker.
+        # No mode has a GPU or a tracker.
+        "GPUs": [],
         "With a tracker": [],
         "Clusters": ["OOM score"] if mode.is_on_cluster else [],
     }

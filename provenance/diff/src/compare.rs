@@ -232,7 +232,7 @@ fn output_and_file_attributes(node: &NodeRecord) -> Attributes {
             text += &format!(" ({})", format_tree(&tree.tree));
         }
         // Each pattern of `put` makes an artifact, so one directory can occur several times.
-        let name = format!("{FILE_PREFIX}{}", artifact_name(&artifact));
+        let name = format!("{FILE_PREFIX}{}", artifact_name(artifact));
         attributes
             .entry(name)
             .and_modify(|all| all.extend([", ", &text]))

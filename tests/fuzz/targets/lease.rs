@@ -49,7 +49,6 @@ fn outcome(name: &str, json: &str) -> v1::lease_request::Message {
         name: name.to_owned(),
         json: json.to_owned(),
         source: v1::OutputSource::File.into(),
-        ..Default::default()
     };
     let outcomes = vec![v1::Outcome {
         status: v1::AttemptStatus::Succeeded.into(),

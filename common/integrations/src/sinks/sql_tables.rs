@@ -392,7 +392,7 @@ fn emit_file_rows(run: &EndedRun<'_>, emit: RowSink<'_>) -> Result<(), Error> {
         }
 
         let artifacts = &node.artifacts;
-        let listed = lister.all_files(&artifacts, &mut |path, content| {
+        let listed = lister.all_files(artifacts, &mut |path, content| {
             emit_file(&path_as_text(path), content.hash, content.size)
         });
         match listed {

@@ -234,7 +234,7 @@ impl<'a> RecordedRun<'a> {
         if artifacts.is_empty() {
             return Ok(Vec::new());
         }
-        let files = if_available(tree::overlay(self.blobs, &artifacts, Path::new("")))?;
+        let files = if_available(tree::overlay(self.blobs, artifacts, Path::new("")))?;
         Ok(files.unwrap_or_default().into_entries())
     }
 

@@ -511,7 +511,7 @@ mod tests {
             let name = name.into();
             let value = Value::infer(value);
             let mut output = OutputValue {
-                name: name,
+                name,
                 value,
                 source: OutputSource::File,
             };
