@@ -5,8 +5,7 @@
 
 use dagmar_run_log::NodeRecord;
 use dagmar_types::artifact::Artifact;
-use dagmar_types::formatting::format_artifact;
-use dagmar_types::formatting::format_first_names;
+use dagmar_types::formatting::{format_artifact, format_first_names};
 
 use super::map_items::RowLimit;
 use super::table::{Cell, Table};

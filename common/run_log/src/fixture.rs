@@ -8,8 +8,7 @@ use dagmar_types::context::{CodeIdentity, ExecutorConfig, RunContext, Submitter}
 use dagmar_types::data::TreeRef;
 use dagmar_types::ids::{Digest, Fence, LogIndex, RunId};
 use dagmar_types::lease::{ExitReason, LogRange};
-use dagmar_types::metadata::GlobalHashes;
-use dagmar_types::metadata::{MetadataFields, StepAdoption, StepMetadata};
+use dagmar_types::metadata::{GlobalHashes, MetadataFields, StepAdoption, StepMetadata};
 use dagmar_types::race::Race;
 use dagmar_types::scratch_files::ScratchFiles;
 use dagmar_types::step_metrics::{LastValue, MetricSummary};

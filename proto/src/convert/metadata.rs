@@ -3,8 +3,7 @@
 use dagmar_types::cache_status::{CacheStatus, ReplayStatus};
 use dagmar_types::changed_files::ChangedFiles;
 use dagmar_types::data::TreeRef;
-use dagmar_types::metadata::GlobalHashes;
-use dagmar_types::metadata::{MetadataFields, StepAdoption, StepMetadata};
+use dagmar_types::metadata::{GlobalHashes, MetadataFields, StepAdoption, StepMetadata};
 use dagmar_types::race::Race;
 use dagmar_types::scratch_files::ScratchFiles;
 use dagmar_types::step_metrics::{LastValue, MetricSummary};

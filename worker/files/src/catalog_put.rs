@@ -20,8 +20,7 @@ use dagmar_storage::tree::{
 use dagmar_storage::{BlobStore, BlobWriter, PinnedBlobs, code_snapshot, files, hash};
 use dagmar_supervisor::masks::Masks;
 use dagmar_supervisor::protocol::Stream;
-use dagmar_types::artifact::Artifact;
-use dagmar_types::artifact::{ArtifactFile, ArtifactTree, PathPattern, is_artifact_path};
+use dagmar_types::artifact::{Artifact, ArtifactFile, ArtifactTree, PathPattern, is_artifact_path};
 use dagmar_types::collections::SortedMap;
 use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::{Code, Error};

@@ -12,16 +12,14 @@ use dagmar_environment::task::location::task_directory;
 use dagmar_fixtures::trials;
 use dagmar_storage::BlobStore;
 use dagmar_storage::tree::{Entry, Tree};
-use dagmar_types::artifact::Artifact;
-use dagmar_types::artifact::ArtifactFile;
+use dagmar_types::artifact::{Artifact, ArtifactFile};
 use dagmar_types::changed_files::ChangedFiles;
 use dagmar_types::collections::SortedMap;
 use dagmar_types::data::{FileContent, FileLocation};
 use dagmar_types::error::Code;
 use dagmar_types::graph::Catalog;
 use dagmar_types::lease::{ExitReason, TrialStatus};
-use dagmar_types::scope::FileEntry;
-use dagmar_types::scope::{Scope, ValueView};
+use dagmar_types::scope::{FileEntry, Scope, ValueView};
 use dagmar_types::time::{Span, WallTime};
 use tempfile::TempDir;
 

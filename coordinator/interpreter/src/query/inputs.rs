@@ -10,8 +10,7 @@ use dagmar_types::artifact::{Artifact, PathPattern};
 use dagmar_types::collections::{SortedMap, SortedSet};
 use dagmar_types::graph::Task;
 use dagmar_types::limits::ATTEMPT_PARAMETERS_BYTES_MAX;
-use dagmar_types::scope::{Rank, ValueView};
-use dagmar_types::scope::{ScopeEntry, artifacts_in};
+use dagmar_types::scope::{Rank, ScopeEntry, ValueView, artifacts_in};
 use dagmar_types::value::Value;
 
 /// Deduplication state for the records of one frame.

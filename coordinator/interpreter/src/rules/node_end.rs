@@ -16,8 +16,7 @@ use dagmar_types::ids::{Fence, NodeNo, WorkerNo};
 use dagmar_types::lease::{Outcome, TrialStatus};
 use dagmar_types::metadata::StepMetadata;
 use dagmar_types::output::{OutputSource, OutputValue};
-use dagmar_types::scope::FileEntry;
-use dagmar_types::scope::{Rank, ValueView};
+use dagmar_types::scope::{FileEntry, Rank, ValueView};
 use dagmar_types::time::{Span, WallTime};
 
 use crate::rules::RunTurn;

@@ -11,8 +11,7 @@ use dagmar_types::ids::{NodeNo, SectionNo};
 use dagmar_types::lease::{CallKey, CallOutcome, NamedValue, StepRequest};
 use dagmar_types::metadata::StepMetadata;
 use dagmar_types::output::OutputValue;
-use dagmar_types::scope::ValueView;
-use dagmar_types::scope::{FileEntry, ScopeEntry};
+use dagmar_types::scope::{FileEntry, ScopeEntry, ValueView};
 use dagmar_types::value::Value;
 
 use super::trial::TrialRow;
@@ -41,8 +40,9 @@ pub const PAYLOAD: u64 = 4_096;
 /// A pool with its name and its rate.
 pub const POOL: u64 = 1_024;
 
-/// The row of a call, and its entries in the indexes.
+/// An artifact or a note on changed files, without its texts.
 const FILE: u64 = 192;
+/// The row of a call, and its entries in the indexes.
 const CALL: u64 = 512;
 const CALL_KEY: u64 = 32;
 /// The label of a cached step.

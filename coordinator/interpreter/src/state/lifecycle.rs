@@ -10,8 +10,7 @@ use dagmar_state_types::per_namespace::PerNamespace;
 use dagmar_types::context::RunContext;
 use dagmar_types::ids::{LogIndex, RunId, RunNo};
 use dagmar_types::namespace::Namespace;
-use dagmar_types::scope::FileEntry;
-use dagmar_types::scope::Scope;
+use dagmar_types::scope::{FileEntry, Scope};
 use dagmar_types::time::LogTime;
 use dagmar_types::value::Value;
 

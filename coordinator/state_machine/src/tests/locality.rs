@@ -1,8 +1,7 @@
 //! Data locality: steps go to the worker that has the most bytes of their inputs.
 
 use dagmar_scheduler::query::WaitReason;
-use dagmar_types::artifact::Artifact;
-use dagmar_types::artifact::ArtifactFile;
+use dagmar_types::artifact::{Artifact, ArtifactFile};
 use dagmar_types::ids::{Digest, RunNo, WorkerId};
 use dagmar_types::lease::TrialStatus;
 

@@ -13,8 +13,7 @@ use dagmar_types::metadata::StepMetadata;
 use dagmar_types::namespace::{Namespace, NamespaceSet};
 use dagmar_types::output::{OutputSource, OutputValue};
 use dagmar_types::pool::{PoolId, Rate};
-use dagmar_types::scope::FileEntry;
-use dagmar_types::scope::Scope;
+use dagmar_types::scope::{FileEntry, Scope};
 use dagmar_types::usage::{Enforcement, ResourceUsage};
 
 use super::pack::{Pack, Reader, RestoreError, Writer};

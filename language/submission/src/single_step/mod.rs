@@ -16,8 +16,7 @@ use dagmar_run_log::run_filter::ListRunsQuery;
 use dagmar_run_log::{RunLogEntry, RunSummary, unfold};
 use dagmar_types::artifact::Artifact;
 use dagmar_types::collections::SortedMap;
-use dagmar_types::context::ArtifactRecord;
-use dagmar_types::context::{PrecedingSteps, RunContext};
+use dagmar_types::context::{ArtifactRecord, PrecedingSteps, RunContext};
 use dagmar_types::error::{Code, Error};
 use dagmar_types::graph::{
     self, Composite, CompositeMode, Function, Graph, NodeKind, ProcessReuse, SectionBuilder,

@@ -7,8 +7,7 @@ use dagmar_history::Archive;
 use dagmar_history::store::directory::ArchiveDirectory;
 use dagmar_run_log::{NodeStatus, RepeatedFrames, RunLogEntry};
 use dagmar_storage::NoBlobs;
-use dagmar_types::artifact::Artifact;
-use dagmar_types::artifact::ArtifactFile;
+use dagmar_types::artifact::{Artifact, ArtifactFile};
 use dagmar_types::limits::FOLDED_FRAMES_MAX;
 
 use super::*;

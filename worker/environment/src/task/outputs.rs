@@ -18,8 +18,7 @@ use dagmar_types::lease::Outcome;
 use dagmar_types::limits::{
     EXCEPTION_BYTES_MAX, EXPORTS_BYTES_MAX, LARGE_VALUE_BYTES, VALUES_BYTES_MAX,
 };
-use dagmar_types::metadata::GlobalHashes;
-use dagmar_types::metadata::StepMetadata;
+use dagmar_types::metadata::{GlobalHashes, StepMetadata};
 use dagmar_types::output::{OutputSource, OutputValue};
 use dagmar_types::parameter;
 use dagmar_types::python_objects::{EXPRESSION_KEY, OBJECT_KEY};
